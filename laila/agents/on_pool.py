@@ -1,12 +1,21 @@
-"""The `AgentStorage` in the table of a pool.
+"""The `AgentStorage` in the table of a pool. The rules are in tasks.py and leases.py; this module only stores.
 
-    agents/AGENT                  a signed registration
-    beats/AGENT                   its last heartbeat
-    leases/AGENT.INSTANCE.LEASE   the last heartbeat of a process that claims tasks
-    kept/AGENT.INSTANCE.LEASE     the last one of its keeper, which a delayed write of the process must not replace
-    tasks/TASK                    a task's whole log, as a msgpack array
+When the worker "ann" runs the task "image-1", it writes these rows:
 
-Times are those of the server. A task usually takes two requests: its claim, and then its result.
+    agents/ann                  `register` stores its signed registration
+    beats/ann                   its heartbeat, which shows others that the agent is active
+    leases/ann.INSTANCE.LEASE   the heartbeat of this very process; its claims last while this row is renewed
+    tasks/image-1               `claim_task` creates the row with the log [claim], on the condition that there is none
+    tasks/image-1               `publish_result` replaces it with [claim, result], on the condition that it is unchanged
+
+If Ann dies in between, Bob reads the log, finds that her lease has expired, and writes [claim, claim of Bob]. If she
+was only paused, her result and his claim name the same version of the row, so exactly one of them is stored.
+
+While native code holds Ann's GIL, her keeper process renews the lease in the row `kept/ann.INSTANCE.LEASE`. It needs a
+row of its own, or a delayed write of the worker could replace a newer heartbeat with an older one.
+
+A task usually takes just those two requests, because the worker does not read a row that it can guess (`_TaskRows`).
+All times are those of the server, so the clocks of the workers may differ.
 """
 
 from __future__ import annotations
@@ -103,12 +112,17 @@ class _HeartbeatRows:
 
     def _read(self, key: str) -> Heartbeat | None:
         (row,) = self.table.get([key])
-        if (beat := row and Heartbeat.parse(bytes(row.value))) is None:
+        if row is None:
+            return None
+        beat = Heartbeat.parse(bytes(row.value))
+        if beat is None:
             return None
         if len(self.early) > _MAX_REMEMBERED:
             self.early.clear()
+        # The clock of S3 shows whole seconds, so a heartbeat may be that much newer than it says.
         latest = beat.at + int(self.table.info().resolution * 1000)
-        if latest > (now := self.clock.now()):
+        now = self.clock.now()
+        if latest > now:
             self.early.setdefault(beat, now)
         return replace(beat, at=self.early.get(beat, latest))
 
@@ -141,7 +155,7 @@ class _LeaseRenewal:
         return self.opener()
 
     def __call__(self) -> None:
-        if self._table.marks([f"{_LEASES}/{self.name}"]) != [None]:
+        if self._table.status_bytes([f"{_LEASES}/{self.name}"]) != [None]:
             beat = Heartbeat(self.name.rpartition(".")[2], 0, int(self._table.time() * 1000))
             self._table.put(f"{_KEPT}/{self.name}", ANY_VERSION, beat.encode())
 
@@ -179,6 +193,10 @@ def records_in(row: StoredRow) -> list[bytes]:
 class _TaskRows(TaskLogs):
     """The logs of tasks, as rows of a table.
 
+    A worker first *surveys* its list of tasks, in one request. For a task that had no row then, it writes its claim
+    without reading. If other workers go through the same list, most of those writes lose their race. So once the lost
+    races have cost a fair share of the time of a survey, it surveys again, and skips what the others have taken.
+
     What it remembers only saves requests: a write that rests on a wrong guess fails its condition.
     """
 
@@ -189,24 +207,30 @@ class _TaskRows(TaskLogs):
         self._taken: set[str] = set()
         """The tasks that were new at the last survey, and that others have claimed since."""
         self._claimed: dict[str, list[Record]] = {}
-        self._survey_credit = 0.0
-        self._is_crowded = False
+        """The logs that this worker's own claims have begun, which its results follow without a read."""
+        self._seconds_until_survey = 0.0
+        """How much more time lost races may cost before the next survey."""
+        self._has_many_new_tasks = False
 
     def task_ids(self) -> list[str]:
         return self._table.names(TASKS)
 
     def survey(self, task_ids: Collection[str]) -> dict[str, int]:
-        marks = self._marks(task_ids)
-        self._new = set(task_ids).difference(marks)
+        status_bytes = self._status_bytes(task_ids)
+        self._new = set(task_ids).difference(status_bytes)
         self._taken = set()
-        self._is_crowded = len(self._new) >= _MIN_SURVEY
-        return marks
+        self._has_many_new_tasks = len(self._new) >= _MIN_SURVEY
+        return status_bytes
 
-    def _marks(self, task_ids: Collection[str]) -> dict[str, int]:
+    def _status_bytes(self, task_ids: Collection[str]) -> dict[str, int]:
         began = time.monotonic()
-        marks = self._table.marks([f"{TASKS}/{task_id}" for task_id in task_ids])
-        self._survey_credit = (began - time.monotonic()) / _SURVEY_FACTOR
-        return {task_id: mark for task_id, mark in zip(task_ids, marks, strict=True) if mark is not None}
+        status_bytes = self._table.status_bytes([f"{TASKS}/{task_id}" for task_id in task_ids])
+        self._seconds_until_survey = (time.monotonic() - began) / _SURVEY_FACTOR
+        return {
+            task_id: status_byte
+            for task_id, status_byte in zip(task_ids, status_bytes, strict=True)
+            if status_byte is not None
+        }
 
     def was_taken(self, task_id: str) -> bool:
         taken = task_id in self._taken
@@ -230,18 +254,18 @@ class _TaskRows(TaskLogs):
         ]
 
     def append(
-        self, task_id: str, log: Sequence[Record], data: bytes, *, reused: bool = False, mark: int = 0
+        self, task_id: str, log: Sequence[Record], data: bytes, *, reused: bool = False, status_byte: int = 0
     ) -> Record | None:
         began = time.monotonic()
         value = msgspec.msgpack.encode([*(record.data for record in log), data])
-        summary = bytes([mark]) + os.urandom(8)  # two threads of one agent make equal claims
+        summary = bytes([status_byte]) + os.urandom(8)  # two threads of one agent make equal claims
         self._claimed.pop(task_id, None)
         try:
             version = self._table.put(f"{TASKS}/{task_id}", log[-1].version if log else None, value, summary)
         except Overwritten:
             return None  # the caller reads the log again, and recognizes its own record
         if version is None:
-            if not log and self._is_crowded:
+            if not log and self._has_many_new_tasks:
                 self._lost_race(task_id, time.monotonic() - began)
             return None
         written = self._log(task_id, StoredRow(version, summary, value))
@@ -251,9 +275,9 @@ class _TaskRows(TaskLogs):
 
     def _lost_race(self, task_id: str, seconds: float) -> None:
         self._taken.add(task_id)
-        self._survey_credit += seconds
-        if self._survey_credit >= 0:
-            self._taken.update(self._marks(list(self._new)))
+        self._seconds_until_survey -= seconds
+        if self._seconds_until_survey <= 0:
+            self._taken.update(self._status_bytes(list(self._new)))
             self._new -= self._taken
 
     def remove(self, task_id: str, log: Sequence[Record]) -> bool:

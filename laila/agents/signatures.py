@@ -110,7 +110,7 @@ class Signatures:
         return self.signer.public_key.hex()
 
     @property
-    def own_mark(self) -> int:
+    def own_status_byte(self) -> int:
         """A byte other than 0 that the results of one cluster have in common, or without a secret those of one key."""
         if self.signer.certificate is None:
             return 1 + self.signer.public_key[0] % 127

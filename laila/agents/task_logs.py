@@ -48,8 +48,8 @@ class Record:
     error: ArtifactError | None = field(default=None, compare=False)
     version: str = ""
     """In a table, the version of the row that has the log."""
-    mark: int = 0
-    """In a table, the mark of the last append."""
+    status_byte: int = 0
+    """In a table, the status byte of the last append."""
 
     @property
     def is_void(self) -> bool:
@@ -66,7 +66,7 @@ class TaskLogs(ABC):
 
     @abstractmethod
     def survey(self, task_ids: Collection[str]) -> dict[str, int]:
-        """Return which of these tasks are stored, each with the mark of its last append, or with 0."""
+        """Return which of these tasks are stored, each with the status byte of its last append, or with 0."""
 
     @abstractmethod
     def read(self, task_id: str) -> Iterator[Record]:
@@ -74,7 +74,7 @@ class TaskLogs(ABC):
 
     @abstractmethod
     def append(
-        self, task_id: str, log: Sequence[Record], data: bytes, *, reused: bool = False, mark: int = 0
+        self, task_id: str, log: Sequence[Record], data: bytes, *, reused: bool = False, status_byte: int = 0
     ) -> Record | None:
         """Append a record, or return None if the log is no longer `log`. `reused` data recurs in many logs."""
 
@@ -131,7 +131,7 @@ class VolumeTaskLogs(TaskLogs):
             yield record
 
     def append(
-        self, task_id: str, log: Sequence[Record], data: bytes, *, reused: bool = False, mark: int = 0
+        self, task_id: str, log: Sequence[Record], data: bytes, *, reused: bool = False, status_byte: int = 0
     ) -> Record | None:
         if not log and self._files.mount.fstype in SMB and self._read(self._path(task_id, 2)) is not None:
             self._complete_removal(task_id)  # there the first record is missing while it is being replaced

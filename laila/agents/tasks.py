@@ -160,8 +160,8 @@ class Tasks:
         """The untrusted tasks about which a warning was logged."""
         self._suspect: set[str] = set()
         """The tasks with a result that failed verification in this process."""
-        self._trusted_marks: set[int] = set()
-        """The marks under which a trusted result was found. Other results with them are not read to skip a task."""
+        self._trusted_status_bytes: set[int] = set()
+        """The status bytes of the trusted results found so far. A task with one of them is skipped without a read."""
 
     # -- reading -----------------------------------------------------------------------------------------
 
@@ -192,9 +192,9 @@ class Tasks:
                 yield stored
         yield from self._outside_log(task_id, logged, self._logs.public_result(task_id))
 
-    def looks_finished(self, task_id: str, mark: int = 0) -> bool:
-        """Whether a task's mark or public result is a trusted signer's. If not, the task may still be finished."""
-        if mark in self._trusted_marks:
+    def looks_finished(self, task_id: str, status_byte: int = 0) -> bool:
+        """Whether a task's status byte or public result is a trusted signer's. If not, it may still be finished."""
+        if status_byte in self._trusted_status_bytes:
             return task_id not in self._suspect
         record = None if task_id in self._suspect else self._logs.public_result(task_id)
         if record is None or not is_labeled(record.data, RESULT, task_id):
@@ -203,10 +203,12 @@ class Tasks:
 
     def describe_all(self) -> list[dict[str, Any]]:
         task_ids = self._logs.task_ids()
-        marks = self._logs.survey(task_ids)
-        return [self.describe(task_id, marks[task_id]) for task_id in task_ids if task_id in marks]
+        status_bytes = self._logs.survey(task_ids)
+        return [
+            self.describe(task_id, status_bytes[task_id]) for task_id in task_ids if task_id in status_bytes
+        ]
 
-    def describe(self, task_id: str, mark: int = 0) -> dict[str, Any]:
+    def describe(self, task_id: str, status_byte: int = 0) -> dict[str, Any]:
         """Return a task's entry in a listing."""
         entry: dict[str, Any] = {
             "task_id": task_id,
@@ -215,7 +217,7 @@ class Tasks:
             "pid": None,
             "failures": [],
         }
-        if self.looks_finished(task_id, mark):
+        if self.looks_finished(task_id, status_byte):
             return entry
         task = self._read(task_id)
         status = self._settle(task)
@@ -231,8 +233,8 @@ class Tasks:
         task = Task(task_id, records, self._logs.public_result(task_id))
         for stored in self._replay(task, records):
             task.results.append(stored)
-            if stored.record.mark and stored.record is records[-1] and stored.error is None:
-                self._trusted_marks.add(stored.record.mark)
+            if stored.record.status_byte and stored.record is records[-1] and stored.error is None:
+                self._trusted_status_bytes.add(stored.record.status_byte)
         task.results += self._outside_log(task_id, task.log, task.public)
         return task
 
@@ -373,7 +375,9 @@ class Tasks:
             content = replace(result if own is None else own.result, lease=lease)
             data = self._signatures.sign(RESULT, task_id, content.text())
             if (
-                record := self._logs.append(task_id, task.log, data, mark=self._signatures.own_mark)
+                record := self._logs.append(
+                    task_id, task.log, data, status_byte=self._signatures.own_status_byte
+                )
             ) is not None:
                 published = StoredResult(record, content, *self._signatures.own_signer())
                 break
@@ -439,8 +443,8 @@ class Tasks:
         copies = [stored for stored in task.trusted_results if stored.result.agent_id == own.result.agent_id]
         return not any(self._signatures.is_certified_like_own(stored.record.data) for stored in copies)
 
-    def _has_ended(self, task_id: str, mark: int) -> bool:
-        if self.looks_finished(task_id, mark):
+    def _has_ended(self, task_id: str, status_byte: int) -> bool:
+        if self.looks_finished(task_id, status_byte):
             return True
         return self._status_for_worker(self._read(task_id)) not in (Status.OPEN, Status.RUNNING)
 

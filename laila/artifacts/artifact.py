@@ -188,7 +188,7 @@ class Artifact(Versioned):
         artifact = cls(FileIdentity(agent, header.file_id, header.creator_id, header.created))
         artifact._document = document
         if trust is not None:
-            artifact.require(trust)
+            artifact._require(trust)
         return artifact
 
     # ---- identity and state ----
@@ -793,7 +793,9 @@ class Artifact(Versioned):
             other._drafts.append(replace(item, block_id=uuid.uuid4().bytes, timestamp=now_us()))
         return other
 
-    def as_loaded(self) -> Artifact:
+    # These are for laila.stores, which signs a copy before it knows whether the save will succeed.
+
+    def _as_loaded(self) -> Artifact:
         """Return a second object for the file last loaded or saved, without parsing or verifying it again."""
         other = Artifact(self._identity)
         other._document = self._document
@@ -801,15 +803,15 @@ class Artifact(Versioned):
         other._unusual = self._unusual
         return other
 
-    def file_bytes(self) -> memoryview:
-        """Return the file last loaded or saved, with the signatures that it has. For stores."""
+    def _file_bytes(self) -> memoryview:
+        """Return the file last loaded or saved, with the signatures that it has."""
         assert self._document is not None
         return self._document.source.view(0, self._document.source.size)
 
-    def snapshot(self) -> Artifact:
-        """Return a second object in the same state, which can be saved without changing this one. For stores."""
+    def _detached(self) -> Artifact:
+        """Return a second object in the same state, which can be saved without changing this one."""
         with self._lock:
-            other = self.as_loaded()
+            other = self._as_loaded()
             other._drafts = [*self._drafts]
             other._key = self._key
             other._written_valid = self._written_valid
@@ -817,16 +819,16 @@ class Artifact(Versioned):
 
     def __deepcopy__(self, memo: dict[int, object]) -> Artifact:
         with self._lock:
-            other = self.snapshot()
+            other = self._detached()
             # A save writes their offsets into them.
             other._drafts = [replace(draft) for draft in self._drafts]
             other._next_version = self._next_version
             return other
 
-    def continue_from(self, saved: Artifact, snapshot: Artifact) -> None:
-        """Become the version that was saved from a snapshot. Items that were added since stay unsaved. For stores."""
+    def _continue_from(self, saved: Artifact, before: Artifact) -> None:
+        """Become the version that was saved from the earlier state `before`. Items added since stay unsaved."""
         with self._lock:
-            written = {draft.block_id for draft in snapshot._drafts}
+            written = {draft.block_id for draft in before._drafts}
             self._drafts = [draft for draft in self._drafts if draft.block_id not in written]
             self._identity = saved._identity
             self._document = saved._document
@@ -882,14 +884,7 @@ class Artifact(Versioned):
         """Equivalent to `verify`, because integrity cannot be proved without a signature."""
         return self.verify(trust)
 
-    def is_tampered(self, trust: TrustSet | None = None) -> bool:
-        """Return whether the file last loaded or saved fails `verify`. An unsigned file always does."""
-        if self._document is None:
-            return False
-        self._verify_once(self._document)
-        return not self.as_loaded().verify(trust)  # without what was added since
-
-    def require(self, trust: TrustSet | None = None) -> None:
+    def _require(self, trust: TrustSet | None = None) -> None:
         """Verify the artifact, and raise ArtifactCorrupt, Unsigned or UntrustedSigner if that fails."""
         if findings := self.check(trust):
             raise_for(
@@ -950,7 +945,7 @@ class Artifact(Versioned):
             requested = self._next_version
             writer = self._make_writer(signer)
             if writer is None:
-                output.write_at(0, [self.file_bytes()])
+                output.write_at(0, [self._file_bytes()])
             else:
                 written = read(writer.write(output))  # before it replaces the old version: it may be damaged
             output.publish(durable=durable, before=before_publish)

@@ -129,7 +129,7 @@ class BackupWriter:
 
     def add_artifact(self, name: str, artifact: Artifact) -> None:
         """Append a verified artifact."""
-        self._add(name.encode(), bytes.fromhex(artifact.digest), [artifact.file_bytes()])
+        self._add(name.encode(), bytes.fromhex(artifact.digest), [artifact._file_bytes()])
         self.add_signer(artifact.signer or "", artifact.certificate)
         self.summary.artifacts += 1
 

@@ -72,7 +72,7 @@ class Dump:
         try:
             check_name("artifact", name)
             artifact = load()
-            artifact.require(self.trust)
+            artifact._require(self.trust)
         except ArtifactNotFound:  # it was removed after the listing
             return
         except UntrustedSigner as error:

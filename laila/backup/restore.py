@@ -173,7 +173,7 @@ class _Restore:
         for name in self._digests.keys() & self._site.names():
             try:
                 stored = self._site.read(name)
-                stored.require()
+                stored._require()
             except FileNotFoundError:
                 continue
             except ArtifactError:
@@ -285,8 +285,8 @@ class _Restore:
             return False
         for record in lacking:
             is_certified_result = record in saved.results and self._site.keys.signer.certificate is not None
-            mark = self._signatures.own_mark if is_certified_result else 0
-            if (written := logs.append(task_id, log, record.data, mark=mark)) is None:
+            status_byte = self._signatures.own_status_byte if is_certified_result else 0
+            if (written := logs.append(task_id, log, record.data, status_byte=status_byte)) is None:
                 return False
             log.append(written)
             if record in saved.results:

@@ -91,7 +91,7 @@ class TableSite(Site):
 
     def add(self, artifacts: Sequence[tuple[str, Artifact]]) -> None:
         for name, artifact in artifacts:
-            self._table.put(key_of(name), None, artifact.file_bytes(), VersionSummary.of(artifact).packed())
+            self._table.put(key_of(name), None, artifact._file_bytes(), VersionSummary.of(artifact).packed())
 
     def replace(self, name: str, artifact: Artifact) -> None:
         self._store.save(name, artifact)
@@ -159,7 +159,7 @@ class ReplicaSite(TableSite):
         for name, artifact in artifacts:
             summary = VersionSummary.of(artifact).packed()
             batch.put(
-                replica_key(key_of(name)), Value([artifact.file_bytes()]), summary=summary, replace=False
+                replica_key(key_of(name)), Value([artifact._file_bytes()]), summary=summary, replace=False
             )
         self._client.commit(batch)
 

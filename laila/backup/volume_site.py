@@ -118,7 +118,7 @@ class VolumeSite(Site, Closable):
 
     def add(self, artifacts: Sequence[tuple[str, Artifact]]) -> None:
         for name, artifact in artifacts:
-            self._add_file(name, self._files.artifact(name), artifact.file_bytes())
+            self._add_file(name, self._files.artifact(name), artifact._file_bytes())
 
     def replace(self, name: str, artifact: Artifact) -> None:
         self._store.save(name, artifact)

@@ -29,8 +29,8 @@ from laila.codec.msgpack_head import (
     out_of_memory,
     too_deep,
 )
+from laila.codec.saved_fields import SavedFields
 from laila.codec.scalars import decode_scalar
-from laila.codec.snapshot import Snapshot
 from laila.codec.type_registry import Convert, unregister
 from laila.codec.unknown_fields import Rewrite
 from laila.errors import BadValue, Corrupt, UnsupportedType
@@ -230,7 +230,7 @@ def decode(encoded: Encoded | tuple[bytes, tuple[Buffer, ...]], rewrite: Rewrite
 
 def _decode_tree(head: bytes, buffers: tuple[Buffer, ...], rewrite: Rewrite | None) -> Any:
     try:
-        return Decoder(buffers, Snapshot, rewrite).value(msgpack_head.unpack(head, extension))
+        return Decoder(buffers, SavedFields, rewrite).value(msgpack_head.unpack(head, extension))
     except UnsupportedType as error:
         # numpy raises ValueError if a constructor or a decode function writes to a read-only array.
         if not isinstance(error.__cause__, ValueError) or not any(

@@ -13,8 +13,8 @@ Rules
 - A forked child holds nothing: its copies of holds are lost, and releasing them does not affect the parent.
 - The `async` methods never block the event loop, because each wait runs in its own thread.
 
-Every lock service derives directly from `LockService`. Those with leases own a `LeaseKeeper`. Each repeats a few lines
-to connect it, and in return can be read without two further base classes.
+Every lock service derives directly from `LockService`. Those with leases own a `LeasedRequests`. Each repeats a few
+lines to connect it, and in return can be read without two further base classes.
 """
 
 from __future__ import annotations

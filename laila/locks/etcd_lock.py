@@ -32,7 +32,7 @@ from typing import Any, ClassVar
 from laila.locks.base import Deadline, Holder, Lock, LockService
 from laila.locks.callers import holder_record
 from laila.locks.etcd_gateway import EtcdAddress, EtcdGateway, from_base64, to_base64
-from laila.locks.leases import LEASED, Lease, LeasedHold, LeaseKeeper
+from laila.locks.leases import LEASED, Lease, LeasedHold, LeasedRequests
 from laila.locks.lock_server import ServerSettings
 from laila.system.clock import boot_time
 from laila.system.servers.server_address import client_library
@@ -212,7 +212,7 @@ class EtcdService(LockService):
         self._opening = threading.Lock()
         self._mutex = threading.Lock()
         self.gateway = EtcdGateway(self._address)
-        self.leases = LeaseKeeper(self)
+        self.leases = LeasedRequests(self)
 
     @property
     def ttl(self) -> float:

@@ -31,7 +31,7 @@ from laila.locks.callers import holder_record
 from laila.locks.kubernetes_gateway import KubernetesAddress, KubernetesGateway
 from laila.locks.kubernetes_queue import QueueEntry, QueueState
 from laila.locks.lease_cache import LeaseCache
-from laila.locks.leases import LEASED, LeasedHold, LeaseKeeper
+from laila.locks.leases import LEASED, LeasedHold, LeasedRequests
 from laila.locks.lock_server import ServerSettings
 from laila.system.clock import boot_time
 
@@ -179,7 +179,7 @@ class KubernetesService(LockService):
         self._after_fork()
 
     def _after_fork(self) -> None:
-        self.leases = LeaseKeeper(self)
+        self.leases = LeasedRequests(self)
         self.gateway = KubernetesGateway(self._address)
         self.server = self.gateway.server
         self._mutex = threading.Lock()

@@ -1,7 +1,7 @@
 """Locks that are held on a lease: the part that the Redis, etcd and Kubernetes services share.
 
-Each of these services defines a `LeasedHold`, which sends the messages of one lock request, and owns a `LeaseKeeper`,
-which runs the requests, renews their leases and retries failed releases.
+Each of these services defines a `LeasedHold`, which sends the messages of one lock request, and owns a
+`LeasedRequests`, which runs the requests, renews their leases and retries failed releases.
 
 The server expires a lease `ttl` seconds after it *received* the last renewal. The holder counts from before it *sent*
 that renewal, and treats the lease as expired after VALID_FRACTION of `ttl`. So the holder knows that a lock is lost
@@ -195,12 +195,12 @@ class LeasedHold(Hold):
 
 
 class LeaseBackend(Protocol):
-    """What a `LeaseKeeper` and its holds need from their lock service."""
+    """What a `LeasedRequests` and its holds need from their lock service."""
 
     poll_interval: ClassVar[float]
     """Seconds after which a waiter checks whether it was cancelled or the service was closed."""
     settings: ServerSettings
-    leases: LeaseKeeper
+    leases: LeasedRequests
     closed: bool
 
     @property
@@ -214,7 +214,7 @@ class LeaseBackend(Protocol):
         """Raise LockUnavailable if the service was closed."""
 
 
-class LeaseKeeper:
+class LeasedRequests:
     """Runs the lock requests of one service. One thread renews their leases and retries failed releases.
 
     Waiters are served in order of arrival, readers together. A waiter loses its position when its lease expires.

@@ -37,7 +37,7 @@ from typing import Any, ClassVar
 from laila.errors import LockRefused
 from laila.locks.base import Deadline, Holder, Lock, LockService
 from laila.locks.callers import holder_record
-from laila.locks.leases import LEASED, RENEWALS_PER_LEASE, LeasedHold, LeaseKeeper
+from laila.locks.leases import LEASED, RENEWALS_PER_LEASE, LeasedHold, LeasedRequests
 from laila.locks.lock_server import ServerSettings
 from laila.system.clock import boot_time
 from laila.system.servers.redis_client import Command, RedisClient, RedisReply
@@ -241,7 +241,7 @@ class RedisService(LockService):
         self._after_fork()
 
     def _after_fork(self) -> None:
-        self.leases = LeaseKeeper(self)
+        self.leases = LeasedRequests(self)
         self._milliseconds = int(self.ttl * 1000)
         self.max_timeout = max(self.settings.timeout, self.poll_interval * 2)
         self.client = RedisClient(self._url, self.max_timeout)

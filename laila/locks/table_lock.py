@@ -32,7 +32,7 @@ from msgspec.structs import replace
 from laila.errors import Closed, DeadlineExceeded, LailaError, LockLost, LockUnavailable, UnknownPool
 from laila.locks.base import Deadline, Holder, Lock, LockService
 from laila.locks.callers import holder_record, printable_line
-from laila.locks.leases import LEASED, RENEWALS_PER_LEASE, LeasedHold, LeaseKeeper
+from laila.locks.leases import LEASED, RENEWALS_PER_LEASE, LeasedHold, LeasedRequests
 from laila.locks.lock_server import ServerSettings
 from laila.pools.lock_queue import (
     MAX_CALLS,
@@ -171,7 +171,7 @@ class TableService(LockService):
         self._after_fork()
 
     def _after_fork(self) -> None:
-        self.leases = LeaseKeeper(self)
+        self.leases = LeasedRequests(self)
 
     @property
     def ttl(self) -> float:

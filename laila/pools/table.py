@@ -1,7 +1,22 @@
-"""`Table`: what stores and agents need of a pool, which is rows of bytes that are replaced on a condition.
+"""`Table`: what stores, agents and locks need of a pool, which is rows of bytes that are replaced on a condition.
 
-A key is `SPACE/NAME`, such as `tasks/image-1`. Rows are no entries: listings omit them, and they never expire. One
-conformance suite (tests/tables/test_table_conformance.py) tests every implementation.
+A key is `SPACE/NAME`, such as `tasks/image-1`. Every write gives its row a new *version*, and names the version that it
+expects to replace. That is enough for two workers to agree on who runs a task:
+
+    ann = table.put("tasks/image-1", None, b"claimed by Ann")    # None expects no row; it returns the new version
+    bob = table.put("tasks/image-1", None, b"claimed by Bob")    # returns None, because there is a row now
+    table.wait("tasks/image-1", ann, 60)                         # Bob waits until that version is gone
+    table.put("tasks/image-1", ann, b"done by Ann")              # succeeds only if nobody has taken the task over
+
+A version never returns, even if a row gets its earlier value again. So a write that was delayed for an hour cannot
+succeed by accident, and one whose answer was lost can safely be sent again (tables/retrying_table.py).
+
+Beside its value, which may be large, a row has a small *summary* that can be read by itself. The first byte of the
+summary is the row's *status byte*. It is cheaper still: a worker asks for those of hundreds of tasks in one request, to
+skip the finished ones.
+
+Rows are no entries: listings omit them, and they never expire. `PoolTable` below keeps them in any backend, and
+`ReplicaTable` on replicas. One conformance suite (tests/tables/test_table_conformance.py) tests every implementation.
 """
 
 from __future__ import annotations
@@ -53,7 +68,7 @@ A longer key is replaced by its hash here, because S3 could not list it by its s
 """
 _DAMAGED = "damaged"
 """The version of a damaged row in a backend without tags. It is good only for deleting the row."""
-_MARKS = 256
+_BYTE_VALUES = 256
 _SCAN_ROWS = 16
 _SCAN_BYTES = 1 << 20
 _MAX_CONFLICTS = 1000
@@ -66,7 +81,7 @@ class StoredRow(NamedTuple):
 
     Attributes:
         version: An opaque string that changes with every write, and never returns.
-        summary: A few hundred bytes that can be read without the value. The first one is the row's *mark*.
+        summary: A few hundred bytes that can be read without the value. The first one is the row's *status byte*.
     """
 
     version: str
@@ -146,9 +161,9 @@ class Table(Closable):
         """Make a call on this table, and repeat it during an outage if the table does so with its own."""
         return call()
 
-    def marks(self, keys: Sequence[str]) -> list[int | None]:
-        """Return the mark of each row, in few requests however many there are. An empty summary has the mark 0."""
-        return [row and _mark(row.summary) for row in self.get(keys, values=False)]
+    def status_bytes(self, keys: Sequence[str]) -> list[int | None]:
+        """Return the status byte of each row, or 0 if its summary is empty. Many rows need only a few requests."""
+        return [row and _status_byte(row.summary) for row in self.get(keys, values=False)]
 
     def versions(self, keys: Sequence[str]) -> list[str | None]:
         """Return the version of each row."""
@@ -282,7 +297,8 @@ class _Head(NamedTuple):
 class PoolTable(DirectTable):
     """Rows as the records of a backend.
 
-    A listing of S3 shows no content, but it does show sizes. So each record is padded until its size tells its mark.
+    A listing of S3 shows no content, but it does show sizes. So each record is padded so that its size modulo 256
+    equals its status byte, and one listing answers `status_bytes` for a thousand rows.
     """
 
     def __init__(self, backend: Backend, changes: Changes, location: str) -> None:
@@ -353,7 +369,7 @@ class PoolTable(DirectTable):
         head = msgspec.msgpack.encode(_Head(os.urandom(12), key, summary))
         value = readonly_view(value)
         size = record_format.packed_size(stored.encode(), Encoded(head, (value, b"")))
-        record = Encoded(head, (value, bytes((_mark(summary) - size) % _MARKS)))
+        record = Encoded(head, (value, bytes((_status_byte(summary) - size) % _BYTE_VALUES)))
         if version != ANY_VERSION:
             written = self._tagged.write_tagged(stored, version, record)
         else:
@@ -409,8 +425,8 @@ class PoolTable(DirectTable):
             if key.startswith(prefix) and key.endswith(TABLE_ROW):
                 yield key
 
-    def marks(self, keys: Sequence[str]) -> list[int | None]:
-        return [size and size % _MARKS for size in self._tagged.sizes(list(map(_record_key, keys)))]
+    def status_bytes(self, keys: Sequence[str]) -> list[int | None]:
+        return [size and size % _BYTE_VALUES for size in self._tagged.sizes(list(map(_record_key, keys)))]
 
 
 def space_of(key: str) -> str:
@@ -498,5 +514,5 @@ def _row(record: Encoded, tag: str) -> StoredRow:
     return StoredRow(tag, _head(record.head).summary, record.buffers[0] if record.buffers else b"")
 
 
-def _mark(summary: bytes) -> int:
+def _status_byte(summary: bytes) -> int:
     return summary[0] if summary else 0

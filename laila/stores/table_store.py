@@ -122,7 +122,7 @@ class TableStore:
         return lineage.note_origin(rows.verified(name, data, self.keys.trust), self.table.info().id, name)
 
     def exists(self, name: str) -> bool:
-        return self.table.marks([key_of(name)]) != [None]
+        return self.table.status_bytes([key_of(name)]) != [None]
 
     def names(self) -> list[str]:
         return self.table.names(ARTIFACTS)
@@ -163,7 +163,7 @@ class TableStore:
     ) -> None:
         """Make an artifact the next version. Raises LockLost unless `hold` is still held."""
         lineage.require_name(name, artifact)
-        before = artifact.snapshot()
+        before = artifact._detached()
         keys = key_of(name), f"{SAVE_LOCKS}/{name}", f"removed/{name}"
         loaded = lineage.origin_digest(artifact, self.table.info().id, name)
         with contextlib.ExitStack() as stack:
@@ -183,7 +183,7 @@ class TableStore:
                 base = self._base(name, current, removal)
                 if current and current.root != before.root and self._took_effect(name, artifact):
                     break
-                version = self._successor(name, before.snapshot(), current, base, loaded)
+                version = self._successor(name, before._detached(), current, base, loaded)
                 if version is None or self._commit(name, version, row, artifact, before):
                     break
                 # Another save came first. An artifact without a lineage is never stale, so it tries again.
@@ -290,11 +290,11 @@ class TableStore:
             )
         except LailaError as error:
             if may_have_run(error):
-                artifact.continue_from(version, before)
+                artifact._continue_from(version, before)
                 _unanswered[artifact] = version.root
             raise
         if written is not None:
-            artifact.continue_from(version, before)
+            artifact._continue_from(version, before)
         return written is not None
 
 

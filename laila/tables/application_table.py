@@ -75,8 +75,8 @@ class ApplicationTable(Table):
     def get(self, keys: Sequence[str], *, values: bool = True) -> list[StoredRow | None]:
         return self._table.get(self._keys(keys), values=values)
 
-    def marks(self, keys: Sequence[str]) -> list[int | None]:
-        return self._table.marks(self._keys(keys))
+    def status_bytes(self, keys: Sequence[str]) -> list[int | None]:
+        return self._table.status_bytes(self._keys(keys))
 
     def versions(self, keys: Sequence[str]) -> list[str | None]:
         return self._table.versions(self._keys(keys))

@@ -85,11 +85,11 @@ class NodeTable(Table):
             ]
         return rows
 
-    def marks(self, keys: Sequence[str]) -> list[int | None]:
+    def status_bytes(self, keys: Sequence[str]) -> list[int | None]:
         return [
-            mark
-            for request in self._batches("marks", keys)
-            for mark in self._call(request, list[int | None])[0]
+            status_byte
+            for request in self._batches("status_bytes", keys)
+            for status_byte in self._call(request, list[int | None])[0]
         ]
 
     def put(self, key: str, version: str | None, value: Buffer = b"", summary: bytes = b"") -> str | None:

@@ -81,8 +81,8 @@ class RetryingTable(Table):
     def get(self, keys: Sequence[str], *, values: bool = True) -> list[StoredRow | None]:
         return self._repeat(partial(self._table.get, keys, values=values))
 
-    def marks(self, keys: Sequence[str]) -> list[int | None]:
-        return self._repeat(partial(self._table.marks, keys))
+    def status_bytes(self, keys: Sequence[str]) -> list[int | None]:
+        return self._repeat(partial(self._table.status_bytes, keys))
 
     def names(self, space: str, limit: int | None = None) -> list[str]:
         return self._repeat(partial(self._table.names, space, limit))
@@ -106,7 +106,10 @@ class RetryingTable(Table):
     def delete(self, key: str, version: str) -> bool:
         doubts: list[LailaError] = []
         deleted = self._repeat(partial(self._table.delete, key, version), doubts)
-        return deleted or (bool(doubts) and self._repeat(partial(self._table.marks, [key]), doubts) == [None])
+        if deleted or not doubts:
+            return deleted
+        # An attempt whose answer was lost may have deleted the row.
+        return self._repeat(partial(self._table.status_bytes, [key]), doubts) == [None]
 
     def wait(self, key: str, version: str | None, timeout: float) -> bool:
         try:

@@ -324,7 +324,7 @@ def test_a_strangers_signature_is_valid_and_not_trusted(
     assert artifact.verify()
     assert not artifact.verify(trust)
     with pytest.raises(UntrustedSigner) as caught:
-        artifact.require(trust)
+        artifact._require(trust)
     assert caught.value.signer == Signer(stranger).public_key.hex()
     assert isinstance(refused(data, trust), UntrustedSigner)
 

@@ -314,21 +314,20 @@ def test_bytes_of_embeddings_without_dimensions_are_not_counted_as_vectors() -> 
     assert artifact.file_info["embedding_count"] == 2
 
 
-def test_a_changed_unsigned_or_foreign_file_is_tampered(stranger: Identity) -> None:
+def test_a_changed_unsigned_or_foreign_file_fails_verification(stranger: Identity) -> None:
     artifact = MAIF()
     artifact.add_text("honest")
-    assert not artifact.is_tampered()
     data = artifact.to_bytes()
+    assert artifact.verify()
     artifact.add_text("not saved yet")
-    assert not artifact.is_tampered()
-    assert artifact.is_tampered(TrustSet([stranger]))
+    assert not MAIF.from_bytes(data).verify(TrustSet([stranger]))
     changed = MAIF.from_bytes(data.replace(b"honest", b"forged"))
-    assert changed.is_tampered()
+    assert not changed.verify()
     for read in (lambda: changed.texts, lambda: changed.blocks, lambda: changed.search("x"), changed.summary):
         with pytest.raises(ArtifactCorrupt):
             read()
     with pytest.warns(UnsignedWarning):
-        assert MAIF.from_bytes(artifact.to_bytes(sign=False)).is_tampered()
+        assert not MAIF.from_bytes(artifact.to_bytes(sign=False)).verify()
 
 
 def test_the_page_names_every_function() -> None:

@@ -172,7 +172,7 @@ def test_a_damaged_artifact_is_repaired(site: CombinedSite, file: Path) -> None:
     with site.open() as store:
         store.create("plan", "precious")
         assert site.back_up(file) == 0
-        damaged = bytes(store.load("plan").file_bytes()).replace(b"precious", b"previous")
+        damaged = bytes(store.load("plan")._file_bytes()).replace(b"precious", b"previous")
         if site.kind == "directory":
             (site.volume / "plan.maif").write_bytes(damaged)
         else:

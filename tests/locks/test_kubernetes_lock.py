@@ -154,7 +154,7 @@ class TestKubernetesLock(LeasedLock):
                 assert not later.lost
                 assert self.lease(own, "a", service)["spec"]["leaseTransitions"] == 1
 
-    def test_the_keeper_notices_a_deletion(self, own):
+    def test_the_renewer_notices_a_deletion(self, own):
         """Also when nobody asks: the next renewal finds nothing to renew, and makes nothing anew."""
         with connect(own.at(ttl=1)) as service:
             hold = service.lock("a").acquire(0)

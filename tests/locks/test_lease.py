@@ -69,12 +69,12 @@ class TestLeaseRenewer:
                 enough.set()
             return 0.005
 
-        keeper = LeaseRenewer(beat, enough.is_set, first_delay=0.005)
+        renewer = LeaseRenewer(beat, enough.is_set, first_delay=0.005)
         for turn in (1, 2):
             enough.clear()
-            keeper.wake()
+            renewer.wake()
             assert enough.wait(SOON)
-            wait_until(lambda: keeper._thread is None)
+            wait_until(lambda: renewer._thread is None)
             assert beats[0] == 3 * turn
 
     def test_it_can_be_called_sooner(self):
@@ -85,20 +85,20 @@ class TestLeaseRenewer:
             renewed.set()
             return 3600.0
 
-        keeper = LeaseRenewer(beat, lambda: False, first_delay=3600.0)
-        keeper.wake()
-        keeper.wake(within=0.01)
-        keeper.wake(within=1800.0)
+        renewer = LeaseRenewer(beat, lambda: False, first_delay=3600.0)
+        renewer.wake()
+        renewer.wake(within=0.01)
+        renewer.wake(within=1800.0)
         assert renewed.wait(SOON)
-        keeper.close(SOON)
+        renewer.close(SOON)
 
     def test_closing_ends_it(self):
         """Also before its first beat; afterwards it does not start any more."""
-        keeper = LeaseRenewer(lambda: 3600.0, lambda: False, first_delay=3600.0)
+        renewer = LeaseRenewer(lambda: 3600.0, lambda: False, first_delay=3600.0)
         before = set(threading.enumerate())  # those of earlier tests may end meanwhile
-        keeper.wake()
+        renewer.wake()
         assert len(set(threading.enumerate()) - before) == 1
-        keeper.close(SOON)
+        renewer.close(SOON)
         assert set(threading.enumerate()) <= before
-        keeper.wake()
+        renewer.wake()
         assert set(threading.enumerate()) <= before

@@ -393,20 +393,20 @@ def test_a_task_takes_two_requests(users: Users, monkeypatch: pytest.MonkeyPatch
     worker = users.agent("worker").start_heartbeat()
     worker.claim_task("first")
     calls = Counter[str]()
-    for name in ("get", "put", "marks", "names", "delete"):
+    for name in ("get", "put", "status_bytes", "names", "delete"):
         monkeypatch.setattr(PoolTable, name, counted(name, getattr(PoolTable, name)))
     tasks = [f"task-{number}" for number in range(20)]
     for task in worker.pending_tasks(tasks):
         assert worker.claim_task(task)
         worker.publish_result(task, {})
     assert worker.pending_tasks(tasks) == []
-    assert calls == {"put": 40, "marks": 2, "get": 1}
+    assert calls == {"put": 40, "status_bytes": 2, "get": 1}
 
 
 def test_a_slow_survey_hides_no_claim_of_another_thread(
     users: Users, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def marks(table: PoolTable, keys: list[str]) -> list[None]:
+    def status_bytes(table: PoolTable, keys: list[str]) -> list[None]:
         for task in tasks:
             assert (worker.claim_task(task), worker.claim_task(task)) == (True, False)
         return [None] * len(keys)
@@ -414,7 +414,7 @@ def test_a_slow_survey_hides_no_claim_of_another_thread(
     worker = users.agent("worker").start_heartbeat()
     tasks = ["finished", "open"]
     with monkeypatch.context() as patch:
-        patch.setattr(PoolTable, "marks", marks)
+        patch.setattr(PoolTable, "status_bytes", status_bytes)
         worker.pending_tasks(tasks)
     worker.publish_result("finished", {})
     worker.release_task("open")

@@ -130,8 +130,8 @@ def test_a_server_that_ignores_conditions_is_refused(
 
 
 @pytest.mark.parametrize("kind", [S3])
-def test_marks_are_found_among_many_other_rows(kind: str, tmp_path: Path) -> None:
+def test_status_bytes_are_found_among_many_other_rows(kind: str, tmp_path: Path) -> None:
     with opened_storage(kind, tmp_path) as address, open_table(address) as table:
         for number in range(10, 75):
             table.put(f"tasks/{number}", None, summary=bytes([number]))
-        assert table.marks(["tasks/74", "tasks/10", "tasks/99"]) == [74, 10, None]
+        assert table.status_bytes(["tasks/74", "tasks/10", "tasks/99"]) == [74, 10, None]

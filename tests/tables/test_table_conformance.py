@@ -72,15 +72,18 @@ def test_the_rows_of_applications_are_apart_and_can_be_found(table: Table) -> No
     assert table.applications("artifacts") == ["blog", "shop"]
 
 
-def test_names_and_marks_need_no_values(table: Table) -> None:
-    marks = {"a": 0, "a.b": 1, "A": 64, "a@index": 77, "#a": 200, "Ä" * 60: 255}
-    for name, mark in marks.items():
-        table.put(f"tasks/{name}", None, bytes(mark * 3), bytes([mark, 9]))
+def test_names_and_status_bytes_need_no_values(table: Table) -> None:
+    status_bytes = {"a": 0, "a.b": 1, "A": 64, "a@index": 77, "#a": 200, "Ä" * 60: 255}
+    for name, status_byte in status_bytes.items():
+        table.put(f"tasks/{name}", None, bytes(status_byte * 3), bytes([status_byte, 9]))
     table.put("tasks2/other", None)
-    assert table.names("tasks") == sorted(marks)
+    assert table.names("tasks") == sorted(status_bytes)
     assert len(table.names("tasks", 2)) == 2
-    assert table.marks([f"tasks/{name}" for name in (*marks, "b")]) == [*marks.values(), None]
-    assert (table.marks(["tasks/A"]), table.marks([]), table.get([])) == ([64], [], [])
+    assert table.status_bytes([f"tasks/{name}" for name in (*status_bytes, "b")]) == [
+        *status_bytes.values(),
+        None,
+    ]
+    assert (table.status_bytes(["tasks/A"]), table.status_bytes([]), table.get([])) == ([64], [], [])
 
 
 def test_no_concurrent_update_is_lost(table: Table) -> None:

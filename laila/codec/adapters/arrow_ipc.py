@@ -26,7 +26,7 @@ EXTENSION_NAME = b"ARROW:extension:name"
 OF_PANDAS = (b"pandas.period", b"pandas.interval")  # their parameters are JSON
 
 
-class _Table:
+class _FlatBuffer:
     """A table of a FlatBuffer. Reading beyond the data raises struct.error."""
 
     def __init__(self, data: bytes, at: int) -> None:
@@ -45,9 +45,9 @@ class _Table:
     def byte(self, field: int) -> int:
         return self.place(field) and self.data[self.place(field)]
 
-    def table(self, field: int) -> _Table:
+    def table(self, field: int) -> _FlatBuffer:
         require(self.place(field), "a message is missing a part")
-        return _Table(self.data, self.place(field))
+        return _FlatBuffer(self.data, self.place(field))
 
     def vector(self, field: int, width: int = 1) -> range:
         """The positions of the items of a vector, or of the bytes of a string."""
@@ -57,8 +57,8 @@ class _Table:
         at += self._read("<I", at)
         return range(at + 4, at + 4 + width * self._read("<I", at), width)
 
-    def tables(self, field: int) -> Iterator[_Table]:
-        return (_Table(self.data, at) for at in self.vector(field, 4))
+    def tables(self, field: int) -> Iterator[_FlatBuffer]:
+        return (_FlatBuffer(self.data, at) for at in self.vector(field, 4))
 
     def text(self, field: int) -> bytes:
         span = self.vector(field)
@@ -75,7 +75,7 @@ def count_items(metadata: bytes, body_bytes: int) -> int:
     """Check one message, and return the number of items in its arrays. Raises ValueError or struct.error, and
     UnsupportedType for an extension type of another package.
     """
-    message = _Table(metadata, 0)
+    message = _FlatBuffer(metadata, 0)
     require(message.byte(0) == _VERSION_5, "a message has a version other than 5")
     kind = message.byte(1)
     header = message.table(2)
@@ -113,7 +113,7 @@ def _check_extension(name: bytes) -> None:
         )
 
 
-def _sizes(owner: _Table, children: int, metadata: int) -> Iterator[int]:
+def _sizes(owner: _FlatBuffer, children: int, metadata: int) -> Iterator[int]:
     """Yield the least number of bytes that each part of a schema, or of one of its fields, takes."""
     for pair in owner.tables(metadata):
         yield 4 + len(pair.vector(0)) + len(pair.vector(1))

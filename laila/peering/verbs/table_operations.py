@@ -37,7 +37,7 @@ _KEY_COUNTS = {
     "wait": 1,
 }
 _LOCAL_KINDS = ("memory", "sqlite")
-_BATCHES = ("get", "summaries", "marks")
+_BATCHES = ("get", "summaries", "status_bytes")
 
 
 class TableRequest(NamedTuple):
@@ -118,8 +118,8 @@ class TableRequest(NamedTuple):
                 rows = table.get(self.keys, values=self.do == "get")
                 result = [row and [row.version, row.summary, len(row.value) > 0] for row in rows]
                 values = [row.value for row in rows if row and len(row.value)]
-            case "marks":
-                result = table.marks(self.keys)
+            case "status_bytes":
+                result = table.status_bytes(self.keys)
             case "names":
                 result = table.names(self.keys[0], self.limit)
             case "applications":

@@ -1,16 +1,29 @@
-"""Owns the files of a member's large values. Nothing else adds or removes one.
+"""Decides how long a member keeps the files of its large values. Nothing else adds or removes such a file.
 
-**A file stays while the table, the log or a lease names it, and is removed at the first checkpoint after that. It
-counts, for an entry that is about to be stored, only if its lease has read the digest from the disk.**
+A row does not contain a large value, only its digest. The value is a file with that digest as its name. Deleting the
+file when the row is replaced would be too early, and keeping it for ever would fill the disk. Follow one file:
 
-The table names the values of its rows and of its history. A lease belongs to whatever is on its way: the uploads of one
-transaction, a download, a snapshot, a member that catches up. It ends when its holder is done, or has made no progress
-for `NO_PROGRESS` seconds.
+1. A client uploads a model. No row names the file yet, so the upload's *lease* keeps it.
+2. The client's transaction is appended to the log, and then applied to the table. The lease ends: the log and the
+   table name the file now.
+3. A reader begins to download the model, under a lease of its own.
+4. Another client replaces the row. The table's history still names the file, for watchers, and so does the log, for
+   members that are behind.
+5. The history and the log are shortened, and the download ends. Nothing names the file any more, and the next
+   checkpoint removes it.
 
-Holders of replaced data must not fill the disk. So the log and the readers may each keep only their `allowance`. Beyond
-that, a member gets a snapshot instead of the log, and a reader has to start again.
+So the rule is: **a file stays while the table, the log or a lease names it.** A lease belongs to an upload, a download,
+a snapshot, or a member that catches up. It ends when its holder is done, or has made no progress for `NO_PROGRESS`
+seconds, as after the death of a client.
 
-A value that is named but has no intact file is *missing*. It costs only its own row, and is fetched when it can be.
+A file may be damaged, so its existence proves nothing. A member stores a log entry only after it has read the entry's
+values from its disk and found their digests, which the lease records as `verified`.
+
+A slow reader or an absent member would keep replaced values without end. So the log and the readers may each keep only
+their `allowance`. Beyond that, a member gets a snapshot instead of the log, and a reader has to start again.
+
+A value is *missing* if it is named but has no intact file. Only reads of its own row fail, and the member fetches it
+from the others when it can.
 """
 
 from __future__ import annotations
@@ -54,16 +67,20 @@ def allowance(table: Table, *, moving: bool) -> int:
 
 @dataclass(slots=True, eq=False)
 class Lease:
-    """What one holder keeps. The mappings have the size of each value, by digest.
+    """The files that one upload, download, snapshot or repair keeps, and the state of that work.
 
     Attributes:
+        key: The kind of lease, such as `WRITE`, and the id of its holder.
         renewed: The monotonic time of its last progress.
         workers: The number of tasks that work for it. It does not expire meanwhile.
-        verified: Those of its `values` that it has found intact and durable.
-        spread: Those that a quorum has verified.
+        values: The size of each value that it keeps, by digest.
+        verified: The values that this member has read from its disk and found intact.
+        spread: The values that a quorum of members has verified.
         progress: The bytes that it has received or verified.
         outcome: What the task in the background has returned; None before that has begun, and False while it runs.
+        upload: The file that is being received.
         upload_error: Why a piece could not be written after its request was answered.
+        snapshot: The open snapshot, for a lease of the kind `SNAPSHOT`.
         owner: The role of a snapshot's reader.
     """
 
@@ -101,7 +118,7 @@ class Retention:
         self._log_values: dict[bytes, int] = {}
         self.snapshots: list[Lease] = []
         self._candidates = set(values.digests())
-        """The files that may have lost their last name."""
+        """The files that nothing may name any more. `collect` examines only these."""
         named = dict(table.large_values()) | self._unapplied()
         self.missing = {digest: size for digest, size in named.items() if digest not in self._candidates}
         self.restored: set[bytes] = set()
@@ -161,7 +178,10 @@ class Retention:
 
     def found(self, digests: Iterable[bytes]) -> None:
         """Note that these values have intact files."""
-        self.restored.update(digest for digest in digests if self.missing.pop(digest, None) is not None)
+        for digest in digests:
+            if digest in self.missing:
+                del self.missing[digest]
+                self.restored.add(digest)
 
     def lose(self, digest: bytes, size: int, inode: int) -> bool:
         """Move the damaged file with this inode to quarantine, or with 0 note that there is none.
@@ -179,7 +199,7 @@ class Retention:
         return digest in self.missing
 
     def release(self, digests: Iterable[bytes]) -> None:
-        """Note that these values may be about to lose a name."""
+        """Note that the table or the log is about to stop naming these values."""
         self._candidates.update(digests)
 
     def replace(self, row: Row) -> None:
@@ -196,7 +216,9 @@ class Retention:
         kept_bytes = 0
         now = self._host.now()
         journal = self._table.journal_size() if self.snapshots else 0  # it cannot be emptied meanwhile
-        for lease in reversed(readers):
+        for lease in reversed(
+            readers
+        ):  # the newest first, so that the oldest are the ones to exceed the limit
             replaced = [digest for digest in lease.values.keys() - kept if not self._table.uses(digest)]
             size = kept_bytes + sum(lease.values[digest] for digest in replaced)
             moving = now - lease.renewed < timeouts.ANSWER
@@ -212,7 +234,7 @@ class Retention:
         return bool(self._candidates)
 
     def collect(self) -> None:
-        """Remove the files without a name. Call it when the table and the compacted log are durable."""
+        """Remove the files that nothing names. Call it when the table and the compacted log are durable."""
         if not self._candidates and not self.missing:
             return
         in_log = self._in_log()
@@ -229,7 +251,8 @@ class Retention:
 
     def _in_log(self) -> dict[bytes, int]:
         log = self._log
-        if self._log_version != (version := (log.base, log.last, log.last_term)):
+        version = log.base, log.last, log.last_term
+        if self._log_version != version:
             self._log_version = version
             self._log_values = self._named_after(log.base)
         return self._log_values

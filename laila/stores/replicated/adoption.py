@@ -88,7 +88,7 @@ def _adopt(client: Client, name: str, paths: Sequence[Path], keys: StoreKeys) ->
         artifact = artifact if artifact.is_writable else artifact.copy()
         data = rows.signed(artifact, keys.signer)
     else:
-        data = artifact.file_bytes()
+        data = artifact._file_bytes()
     ReplicaTable(lambda: client).put(rows.key_of(name), None, data, rows.VersionSummary.of(artifact).packed())
     return True
 
@@ -103,7 +103,7 @@ def _needs_certificate(artifact: Artifact, keys: StoreKeys) -> bool:
 def _intact(name: str, path: Path) -> Artifact | None:
     try:
         artifact = rows.verified(check_name("artifact", name), path.read_bytes(), None)
-        artifact.require()
+        artifact._require()
     except (ArtifactError, BadValue, OSError) as error:
         log.warning("%s is not part of the store: %s", path, error)
         return None

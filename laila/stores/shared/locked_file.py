@@ -60,7 +60,7 @@ class LockedFile:
             raise LockLost(
                 f"a later holder of the lock {self._name!r} has removed this save; load it again and redo the work"
             ) from None
-        artifact.require()  # any key will do: this process has signed it, and the store signs it again
+        artifact._require()  # any key will do: this process has signed it, and the store signs it again
         self._publish(artifact)
         temporary.unlink(missing_ok=True)
 
@@ -113,7 +113,7 @@ class LockedFile:
     def _put_back(self) -> None:
         if self._previous is not None:
             with self._hold.staging.guarding(self._path), FileOutput(self._path) as output:
-                output.write_at(0, [self._previous.file_bytes()])
+                output.write_at(0, [self._previous._file_bytes()])
                 output.publish(durable=True, before=self._hold.check)
             share(self._path, self._path.parent)
         elif self._base.current is None:

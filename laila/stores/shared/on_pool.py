@@ -114,7 +114,7 @@ class OnPool:
         def publish(saved: Path) -> None:
             nonlocal current
             artifact = Artifact.load(saved)
-            artifact.require()  # any key will do: this process has signed it, and the store signs it again
+            artifact._require()  # any key will do: this process has signed it, and the store signs it again
             self._versions.save(name, artifact, hold)
             current = artifact
             saved.unlink()
@@ -182,5 +182,5 @@ def _local_file(name: str, artifact: Artifact | None) -> Iterator[Path]:
 def _write_copy(path: Path, artifact: Artifact) -> None:
     with reported(f"write {path} (TMPDIR)"):
         copy = path.with_suffix(".new")  # the program may have mapped the old file
-        copy.write_bytes(artifact.file_bytes())
+        copy.write_bytes(artifact._file_bytes())
         copy.replace(path)

@@ -96,7 +96,7 @@ class VersionReader:
     def _load_from_volume(self, name: str) -> Artifact:
         floor = self._guard.highest(name)  # read before the file is opened, so that the file cannot be older
         artifact = Artifact.load(self._directory.artifact(name), read_up_to=sys.maxsize)
-        artifact.require(self._trust)  # first: report damage as damage, not as another version
+        artifact._require(self._trust)  # first: report damage as damage, not as another version
         self._check_version(name, floor, artifact)
         self._record_seen(name, artifact.version)
         return artifact

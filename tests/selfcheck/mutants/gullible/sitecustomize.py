@@ -7,7 +7,7 @@ import broken
 def verifies_nothing(module):
     from laila.artifacts import Artifact
 
-    Artifact.require = lambda self, trust=None: None
+    Artifact._require = lambda self, trust=None: None
     Artifact._require_verified = lambda self: None
     module.SharedArtifactStore.load = lambda self, name: Artifact.load(f"{self.shared_path}/{name}.maif")
     module.SharedArtifactStore.load_cached = module.SharedArtifactStore.load

@@ -1,4 +1,4 @@
-"""Snapshot: undoes what the constructor of a dataclass does to the stored fields in place.
+"""`SavedFields` undoes what the constructor of a dataclass does to the stored fields in place.
 
 The writer's constructor has changed the fields already, and the reader's must not do so again. Giving it copies would
 be simpler, but other attributes that it sets, such as an index of a list's items, would then refer to those copies.
@@ -26,7 +26,7 @@ _IMMUTABLE_PACKAGES = ("pyarrow.", "jax.", "jaxlib.")
 _MISSING = object()
 
 
-class Snapshot:
+class SavedFields:
     """The content of a dict of decoded fields, at every depth."""
 
     def __init__(self, fields: dict[str, Any]) -> None:
@@ -79,7 +79,7 @@ class Snapshot:
         if not self._encoded or self._encoded == _encoded(self._opaque):
             return {}
         head, *buffers = self._encoded
-        values = Decoder(buffers, Snapshot).value(msgpack_head.unpack(bytes(head), extension))
+        values = Decoder(buffers, SavedFields).value(msgpack_head.unpack(bytes(head), extension))
         return dict(zip(map(id, self._opaque), values, strict=True))
 
 
