@@ -26,7 +26,7 @@ from laila.errors import (
     PoolClosed,
     StorageError,
 )
-from laila.pools.subscriptions import Feed
+from laila.pools.subscriptions import Feed, Subscription, Wake
 from laila.system.clock import SYSTEM
 
 if TYPE_CHECKING:
@@ -42,6 +42,9 @@ REFUSALS = ("EACCES", "EBUSY", "EDQUOT", "ENOSPC", "EROFS")
 """The reasons with which a disk refuses one change as a whole. After others, such as EIO, it may have been made."""
 PEEK = 1024
 """How many bytes of a record a backend reads for a listing. If the header is longer, the whole record is read."""
+
+MAX_WATCHED = 100_000
+"""The most entries under a prefix that is watched."""
 
 Peek = tuple[bytes, int]
 """The beginning of a record's head, which may be empty, and the size of the record."""
@@ -70,6 +73,41 @@ class KeyChange(NamedTuple):
     version: str
     record: Encoded | None = None
     removed: bool = False
+
+
+class NamedChange(NamedTuple):
+    """A write of an entry under a watched prefix, or without a record its removal."""
+
+    key: str
+    version: str = ""
+    record: Encoded | None = None
+    nickname: str | None = None
+    """That of a removed entry, if the pool knows it."""
+
+
+class ChangePage(NamedTuple):
+    """The next changes under a watched prefix.
+
+    Attributes:
+        cursor: The point from which to continue. It is opaque, and any node that serves the pool accepts it.
+        more: Whether further changes are ready.
+        exact: Whether each of them is a change that follows the cursor. Otherwise they are the current state of entries
+            that may have changed, and the watcher compares that with what it has seen.
+        restarts: Whether the cursor was unknown, so that this page and the following ones have all entries.
+    """
+
+    cursor: bytes
+    changes: Sequence[NamedChange]
+    more: bool
+    exact: bool
+    restarts: bool = False
+
+
+def too_many_watched(prefix: str) -> LimitExceeded:
+    return LimitExceeded(
+        f"more than {MAX_WATCHED:,} entries begin with {prefix!r:.80}; watch a longer prefix",
+        limit="max_watched", allowed=MAX_WATCHED, got=MAX_WATCHED + 1,
+    )  # fmt: skip
 
 
 def check_key(key: str) -> bytes:
@@ -245,6 +283,10 @@ class Versioned(ABC):
     def write_if(self, key: str, record: Encoded, version: str | None) -> str | None:
         """Store a record if its key has this version, or with None no record. Return the new version, or else None."""
 
+    @abstractmethod
+    def remove_if(self, key: str, version: str) -> bool:
+        """Remove a record if it has this version, and return whether it did."""
+
 
 class Tagged(ABC):
     """A backend whose server has a digest of each record, so that a conditional change needs no read before it."""
@@ -274,6 +316,14 @@ class Tagged(ABC):
         """Return at least the keys of a table's rows that begin with `prefix`."""
 
 
+class TagListing(ABC):
+    """A backend whose listings show a tag that changes with each record, so that a watch need not read them."""
+
+    @abstractmethod
+    def tags_named(self, prefix: str) -> Iterable[tuple[str, str]]:
+        """Return at least the keys of the entries whose names begin with `prefix`, with their tags, in few requests."""
+
+
 class Transaction(Backend):
     """One attempt at a transaction: it notes what was read, and collects the writes."""
 
@@ -296,6 +346,17 @@ class Transactional(Versioned):
     @abstractmethod
     def next_change(self, keys: Sequence[str], after: str | None) -> KeyChange:
         """Return the first change of any of these keys after a version, or with None their current record."""
+
+    @abstractmethod
+    def changes_named(self, prefix: str, cursor: bytes, after: str | None) -> ChangePage:
+        """Return the next changes of the entries whose names begin with `prefix`. Raises HistoryCompacted.
+
+        Without a cursor, they begin at the version `after`, or with None at the entries that exist.
+        """
+
+    @abstractmethod
+    def subscribe_named(self, prefix: str, cursor: bytes, seconds: float, wake: Wake) -> Subscription:
+        """For the next `seconds`, call `wake` if `changes_named` may have news. If that is certain, the calls end."""
 
     @abstractmethod
     def matching(self, prefix: str) -> list[tuple[str, EntrySummary]]:

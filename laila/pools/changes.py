@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 
 from laila.codec import Encoded
 from laila.pools.backend import Backend, Served, Shared
-from laila.pools.subscriptions import Subscriptions
+from laila.pools.subscriptions import Feed, Subscriptions
 
 _FINGERPRINT_FROM = 1 << 16
 """Bytes from which reading a watched record again costs more than asking for its fingerprint."""
@@ -30,7 +30,10 @@ class Changes(Subscriptions):
 
     def subscribe(self, key: str, wake: Callable[[], object]) -> None:
         """Call `wake` after each write of the key, including those that the backend's feed reports."""
-        self.add(key, wake, None if self._shared is None else self._shared.feed())
+        self.add(key, wake, self.feed())
+
+    def feed(self) -> Feed | None:
+        return None if self._shared is None else self._shared.feed()
 
     def pauses(self) -> Iterator[float]:
         """Yield the seconds before each read of a new subscriber, for the writes that nobody reports.

@@ -474,12 +474,14 @@ class _Removal(Entry):
         return ["ENTRY"]
 
     def __repr__(self) -> str:
-        return f"<removal of {self.global_id}>"
+        name = f" {self.nickname!r}" if self.nickname else ""
+        return f"<removal of{name} {self.global_id}>"
 
 
-def removal(global_id: str, version: str) -> Entry:
+def removal(global_id: str, version: str, nickname: str | None = None) -> Entry:
     """Return what `watch` yields for the removal of an entry."""
     entry = constant(None, global_id=global_id)._at_version(version)
+    object.__setattr__(entry, "nickname", nickname)
     object.__setattr__(entry, "__class__", _Removal)
     return entry
 

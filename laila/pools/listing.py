@@ -99,16 +99,25 @@ def check_prefix(prefix: object) -> None:
 
 def matching(backend: Backend, prefix: str) -> list[tuple[str, EntrySummary]]:
     """Return the entries whose names begin with `prefix`, sorted by name, even expired ones."""
-    candidates = backend.keys_named(prefix) if prefix and isinstance(backend, Searchable) else backend.keys()
-    keys = (key for key in candidates if not split_reference(key)[1])
-    summaries = ((key, _summary(backend, key, peek)) for key, peek in _peeks(backend, keys))
     matches = (
         (key, summary)
-        for key, summary in summaries
-        if summary and listed_name(key, summary.nickname).startswith(prefix)
+        for key, summary in entry_summaries(backend, candidates(backend, prefix))
+        if listed_name(key, summary.nickname).startswith(prefix)
     )
     rows = foreseen(matches, lambda row: len(row[0]) + len(row[1].nickname or "") + _SUMMARY_BYTES)
     return sorted(dict(rows).items(), key=lambda row: (listed_name(row[0], row[1].nickname), row[0]))
+
+
+def candidates(backend: Backend, prefix: str) -> Iterable[str]:
+    """Return at least the keys of the entries whose names begin with `prefix`."""
+    return backend.keys_named(prefix) if prefix and isinstance(backend, Searchable) else backend.keys()
+
+
+def entry_summaries(backend: Backend, keys: Iterable[str]) -> Iterator[tuple[str, EntrySummary]]:
+    """Yield each key that is the id of an entry, even of an expired one, with its summary."""
+    for key, peek in _peeks(backend, (key for key in keys if not split_reference(key)[1])):
+        if summary := _summary(backend, key, peek):
+            yield key, summary
 
 
 def deadlines(backend: Backend, keys: Sequence[str]) -> Iterator[tuple[str, float | None]]:

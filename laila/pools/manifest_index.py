@@ -169,6 +169,11 @@ def check_storable(pool: Pool, key: str, record: Encoded) -> None:
     _refuse_other_content(pool, {key: record})
 
 
+def is_manifest(pool: Pool, key: str) -> bool:
+    """Whether a manifest was stored under this id, and has not been forgotten."""
+    return any(pool.backend.find(list(_pointers([key]))))
+
+
 def remove(pool: Pool, keys: Sequence[str], manifests: Mapping[str, list[str]], *, missing_ok: bool) -> int:
     """Remove these keys and claims, and return how many there were.
 

@@ -18,8 +18,8 @@ from typing import TYPE_CHECKING
 from laila.codec import Encoded
 from laila.errors import BadValue, EntryNotFound, LailaError, OutcomeUnknown, StorageError
 from laila.pools import manifest_index
-from laila.pools.backend import before_change, may_have_run
-from laila.pools.entries import Entry
+from laila.pools.backend import Transaction, before_change, may_have_run, remove_unchanged
+from laila.pools.entries import Entry, record_digest
 from laila.pools.ids import (
     BLUEPRINT,
     DIGEST,
@@ -28,6 +28,7 @@ from laila.pools.ids import (
     selects,
     split_reference,
 )
+from laila.pools.listing import each_record, record_batches
 
 if TYPE_CHECKING:
     from laila.pools.base import Pool
@@ -114,6 +115,90 @@ def forget(pool: Pool, nickname: str | None, references: Sequence[str], missing_
     return pool.atomically(remove, frees_space=True)
 
 
+def forget_if(
+    pool: Pool,
+    nickname: str,
+    conditions: Mapping[str, str | None],
+    references: Sequence[str],
+    missing_ok: bool,
+) -> int | None:
+    """Remove entries if each one in `conditions` has its version. Return their number, or None if one had not.
+
+    With `missing_ok`, an absent entry fails no condition. Raises BadValue if the pool cannot do that, and
+    OutcomeUnknown.
+    """
+    names = list(conditions)
+
+    def required(view: Pool) -> dict[str, str | None] | None:
+        """Return the conditions by the keys of the entries, or None if one that must exist is absent."""
+        keys = view.index.find(names, view.contains_many(names))
+        if None in keys and not missing_ok:
+            return None
+        return {key: conditions[name] for name, key in zip(names, keys, strict=True) if key is not None}
+
+    def remove(view: Pool) -> int | None:
+        assert isinstance(view.backend, Transaction)
+        versions = required(view)
+        if versions is None or not view.backend.holds(versions):
+            return None
+        return forget(view, nickname, references, missing_ok) if versions else 0
+
+    if pool.transactional:
+        return pool.atomically(remove, frees_space=True)
+    if len(references) > 1:
+        raise _no_transactions(pool)
+    with before_change():
+        versions = required(pool)
+    if not versions:
+        return None if versions is None else 0
+    ((key, version),) = versions.items()
+    return 1 if _forget_one_if(pool, key, version or "") else None
+
+
+def _forget_one_if(pool: Pool, key: str, version: str) -> bool:
+    """Remove an entry without a transaction. Only the winner removes a variable's history.
+
+    The next writer may store its versions at any moment after the entry is gone. So only those records of the history
+    are removed that were there before.
+    """
+    if pool.backend.swap_refusal:
+        raise BadValue(pool.backend.swap_refusal)
+    with before_change():
+        if manifest_index.is_manifest(pool, key):
+            raise _no_transactions(pool)
+        history = pool.index.listed_keys([key])
+        digests = {stored: record_digest(record) for stored, record in each_record(pool.backend, history)}
+    try:
+        if not pool.delete_if(key, version):
+            return False
+    except StorageError as error:
+        if not may_have_run(error):
+            raise
+        raise outcome_unknown(key, error) from error
+    try:
+        for records in record_batches(pool.backend, list(digests)):
+            old = {
+                stored: record
+                for stored, record in records.items()
+                if record_digest(record) == digests[stored]
+            }
+            if old:
+                remove_unchanged(pool.backend, old)
+        pool.index.discard(history)
+    except LailaError as error:  # as it is, it would say that nothing was removed
+        raise OutcomeUnknown(
+            f"the entry {key} was removed, but a part of its history may be left. The cause: {error}"
+        ) from error
+    return True
+
+
+def _no_transactions(pool: Pool) -> BadValue:
+    return BadValue(
+        f"a {pool.kind} pool has no transactions, so a condition applies to a single entry other than a manifest; "
+        "use a replicated pool, or memorize the data first, and then its id in one entry on the condition"
+    )
+
+
 def store_if(
     pool: Pool, conditions: Mapping[str, str | None], items: Sequence[tuple[str, Encoded]]
 ) -> str | None:
@@ -130,10 +215,7 @@ def store_if(
     if len(conditions) > 1 or any(
         split_reference(reference)[1].startswith(MEMBERS) for reference, _ in items
     ):
-        raise BadValue(
-            f"a {pool.kind} pool has no transactions, so a condition applies to a single entry other than a manifest; "
-            "use a replicated pool, or memorize the data first, and then its id in one entry on the condition"
-        )
+        raise _no_transactions(pool)
     return _store_one_if(pool, key, dict(items)[key], conditions[key])
 
 

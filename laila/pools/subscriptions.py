@@ -10,7 +10,7 @@ from __future__ import annotations
 import contextlib
 import threading
 import time
-from collections.abc import Callable, Collection, Generator, Iterable, Iterator
+from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Sequence
 from typing import NamedTuple
 
 from laila.system import forks
@@ -25,6 +25,11 @@ the view."""
 Wake = Callable[[bool], object]
 """Wakes a waiter, with True if the change is certain, and with False if only a read can tell. It must not block."""
 
+Listener = Callable[[Sequence[str]], object]
+"""Takes keys that may have been written. `ANY_KEY` among them stands for keys that the feed could not name."""
+
+ANY_KEY = "\0"
+"""Its subscribers are woken by every write."""
 IDLE_FACTOR = 20
 """The pause between two periodic reads is at least this many times as long as a read."""
 FEED_TURN = 0.1
@@ -59,6 +64,7 @@ class Subscriptions:
     def leave_to_parent(self) -> None:
         """Start without subscribers and without a thread, as a forked child must."""
         self.by_key.clear()
+        self._listeners: dict[Listener, Callable[[], None]] = {}
         self._lock = new_mutex()
         self._closed = threading.Event()
         self.feed_is_live = False
@@ -85,13 +91,36 @@ class Subscriptions:
             if not subscribers:
                 self.by_key.pop(key, None)
 
+    def add_listener(self, listener: Listener, feed: Feed | None) -> None:
+        """Tell `listener` of every write, before its subscribers are woken. It must neither block nor raise."""
+
+        def placeholder() -> None:
+            """Do nothing. Writers and feeds report only while there is a subscriber."""
+
+        with self._lock:
+            self._listeners[listener] = placeholder
+        self.add(ANY_KEY, placeholder, feed)
+
+    def remove_listener(self, listener: Listener) -> None:
+        with self._lock:
+            placeholder = self._listeners.pop(listener, None)
+        if placeholder is not None:
+            self.remove(ANY_KEY, placeholder)
+
     def notify(self, keys: Iterable[str]) -> None:
         """Wake the subscribers of these keys. Call it without any lock that a read needs."""
-        if self.by_key:
-            with self._lock:
-                woken = {wake for key in keys for wake in self.by_key.get(key, ())}
-            for wake in woken:
-                wake()
+        if not self.by_key:
+            return
+        with self._lock:
+            written = list(filter(None, keys))
+            if not written:
+                return
+            woken = {wake for key in (*written, ANY_KEY) for wake in self.by_key.get(key, ())}
+            listeners = list(self._listeners)
+        for listener in listeners:
+            listener(written)
+        for wake in woken:
+            wake()
 
     def close(self) -> None:
         """End the feed, and wake all subscribers, whose next read fails."""

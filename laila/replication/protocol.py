@@ -42,6 +42,8 @@ MAX_PIECE = 4 << 20
 """The most bytes of large values in one request or answer."""
 MAX_KEYS = 2000
 MAX_PIECES = 256
+MAX_LABELLED = 100_000
+"""The most rows in a range of labels whose changes are read. Sorting more would hold up the heartbeats."""
 
 Bound = Annotated[bytes, Meta(max_length=(1 << 18) + 1)]
 """A place in the order of keys or labels."""
@@ -123,6 +125,28 @@ class AwaitRow(ReadRequest, frozen=True, tag="await_row"):
 
     key: Key
     revision: Count
+    seconds: Seconds
+
+
+class LabelChanges(ReadRequest, frozen=True, tag="label_changes"):
+    """Reads the changes of the rows in a range of labels, from a revision and a key on; see member/label_changes.py.
+
+    Versions that have ended by the revision `since` are left out. None stands for the current one.
+    """
+
+    start: Bound
+    end: Bound
+    since: Count | None
+    revision: Count
+    key: Bound
+
+
+class AwaitLabels(ReadRequest, frozen=True, tag="await_labels"):
+    """Waits for up to `seconds` until a `LabelChanges` is due for one who has all changes up to `since`."""
+
+    start: Bound
+    end: Bound
+    since: Count
     seconds: Seconds
 
 
@@ -342,9 +366,10 @@ class Intent(Request, frozen=True, tag="intent"):
 
 
 REQUESTS: tuple[type[Request], ...] = (
-    View, GetStatus, Get, Scan, Labelled, Barrier, Totals, NextChange, Changes, AwaitRow, Download, Check, Repair,
-    OpenSnapshot, SnapshotPage, CloseSnapshot, GetForUpdate, Upload, Spread, Write, Deliver, Fetch, Pull, Inspect,
-    GetValue, GetHash, Scrub, Verify, Rebuild, SkipTo, HandOver, Reconfigure, Introduce, Found, Reset, Intent,
+    View, GetStatus, Get, Scan, Labelled, Barrier, Totals, NextChange, Changes, AwaitRow, LabelChanges, AwaitLabels,
+    Download, Check, Repair, OpenSnapshot, SnapshotPage, CloseSnapshot, GetForUpdate, Upload, Spread, Write, Deliver,
+    Fetch, Pull, Inspect, GetValue, GetHash, Scrub, Verify, Rebuild, SkipTo, HandOver, Reconfigure, Introduce, Found,
+    Reset, Intent,
 )  # fmt: skip
 _decode = msgspec.msgpack.Decoder[Request](Union[REQUESTS]).decode  # noqa: UP007  # `|` takes no tuple
 _decode_delivered = msgspec.msgpack.Decoder(Delivered).decode

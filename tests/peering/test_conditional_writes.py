@@ -1,8 +1,9 @@
-"""`memorize` on a condition, `update`, `wait_for` and `watch`: in this process, at a peer, and through a relay."""
+"""Conditional writes, `update`, `wait_for` and `watch`: in this process, at a peer, and through a relay."""
 
 from __future__ import annotations
 
 import asyncio
+import itertools
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -19,7 +20,7 @@ import laila
 from laila import errors
 from laila.peering.verbs import versioned_calls, versioned_operations
 from laila.peering.verbs.memory_api import MemoryApi
-from laila.pools import KeyValuePool, MemoryPool, Pool, SqlitePool
+from laila.pools import KeyValuePool, MemoryPool, Pool, SqlitePool, prefix_view
 from laila.system.concurrency import wait_until
 from tests.peering.support import FAST, SECRET, node
 from tests.support.effort import amount
@@ -38,6 +39,7 @@ class Setup:
 
         def reached() -> bool:
             wakes = set().union(*list(self.pool.changes.by_key.values()))
+            wakes = {wake for wake in wakes if hasattr(wake, "__self__")}  # the others are those of views
             return len(wakes) == count and not any(wake.__self__._running for wake in wakes)
 
         wait_until(reached, 30, interval=0.002, what=f"{count} waiters")
@@ -105,6 +107,37 @@ def test_a_write_happens_only_on_its_condition(at: Setup) -> None:
         at.api.remember(nickname="k", versioned=True).wait()
 
 
+def test_a_removal_happens_only_on_its_condition(at: Setup) -> None:
+    old, new = (at.api.update("k", increment, default=0).version for _ in range(2))
+    for missing_ok in (False, True):
+        with pytest.raises(errors.ConditionFailed, match="nothing was removed"):
+            at.api.forget(nickname="k", if_version=old, missing_ok=missing_ok).wait()
+
+    async def forget() -> int:
+        return await at.api.forget("k", if_version=new)
+
+    assert asyncio.run(forget()) == 1
+    with pytest.raises(errors.ConditionFailed):
+        at.api.forget("k", if_version=new).wait()
+    assert at.api.forget("k", if_version=new, missing_ok=True).data == 0
+
+
+@only("local sqlite")
+def test_a_conditional_removal_spares_the_history_of_the_next_writer(at: Setup) -> None:
+    def remove_and_let_in(key: str, version: str) -> bool:
+        del at.pool.delete_if
+        assert at.pool.delete_if(key, version)
+        with laila.Policy() as other:
+            other.memorize(laila.variable("next", nickname="k"), if_absent=True, pool=at.pool).wait()
+        return True
+
+    first = laila.variable("old", nickname="k")
+    at.api.memorize([first, first.evolve("older")]).wait()
+    at.pool.delete_if = remove_and_let_in
+    at.api.forget("k", if_version=at.api.remember("k", versioned=True).result.version).wait()
+    assert at.api.remember(["k", "k@evolution=0", "k@evolution=-1"]).data == ["next"] * 3
+
+
 def test_a_loser_leaves_the_history_alone(at: Setup) -> None:
     at.api.memorize(laila.variable("first", nickname="k"), if_absent=True).wait()
     winner, loser = (at.api.remember("k", versioned=True).result for _ in range(2))
@@ -167,6 +200,12 @@ def test_what_cannot_be_atomic_is_refused(at: Setup) -> None:
         "versioned=True": lambda: entry.version,
         "single id": lambda: api.remember(["k"], versioned=True),
         "leave out evolution": lambda: api.watch("k@evolution=1"),
+        "one entry or prefix": lambda: api.watch("k", prefix="k"),
+        "beginning of a nickname": lambda: api.watch(prefix=1),
+        "None is not a version": lambda: api.forget("k", if_version=None),
+        "one version for each": lambda: api.forget(["k"], if_version="1"),
+        "no transactions": lambda: api.forget(["k", "l"], if_version=["1", "2"]).wait(),
+        "latest version": lambda: api.forget("k", evolution=0, if_version="1"),
         "timeout": lambda: api.watch("k", timeout=-1),
         "a function": lambda: api.update("k", 1),
     }.items():
@@ -182,13 +221,20 @@ def test_the_access_rules_of_the_pool_apply(at: Setup) -> None:
     for pool in ("alpha", "store"):
         with pytest.raises(errors.AccessDenied):
             at.api.memorize(named(1), if_absent=True, pool=pool).wait()
+        with pytest.raises(errors.AccessDenied):
+            at.api.forget("k", if_version="1", pool=pool).wait()
+    with pytest.raises(errors.AccessDenied):
+        next(at.api.watch(prefix="", pool="store"))
     with pytest.raises(errors.AccessDenied):  # already its read, which could delay the updates of others
         at.api.update("k", pytest.fail, default="the read was allowed")
     waiting = at.threads.submit(at.api.wait_for, "k")
     at.await_waiters(1)
+    watching = at.threads.submit(next, at.api.watch(prefix=""))
+    at.await_waiters(2)
     access.add("deny client alpha")
     at.server.memorize(named("secret")).wait()
     assert isinstance(waiting.exception(30), errors.AccessDenied)
+    assert isinstance(watching.exception(30), errors.AccessDenied)
 
 
 @only("peer memory")
@@ -211,7 +257,13 @@ def test_invalid_requests_are_refused(at: Setup) -> None:
         with pytest.raises(errors.BadValue):
             at.api.ask(versioned_operations.SERVICE, write | change)
     assert at.pool.count() == 0
-    assert at.api.ask(versioned_operations.SERVICE, write)["key"] == "k"
+    version = at.api.ask(versioned_operations.SERVICE, write)["version"]
+    forget = {"do": "forget", "pool": None, "conditions": {"k": version}, "keys": ["k"], "missing_ok": False}
+    wrong = [{"conditions": one} for one in (*conditions, {"k": None})]
+    for change in (*wrong, {"keys": ["k", 1]}, {"keys": ["k", "other"]}):
+        with pytest.raises(errors.BadValue):
+            at.api.ask(versioned_operations.SERVICE, forget | change)
+    assert at.api.ask(versioned_operations.SERVICE, forget)["forgotten"] == 1
 
 
 # ---- update ----
@@ -326,12 +378,60 @@ def test_a_wait_may_be_longer_than_the_request_timeout(at: Setup) -> None:
 def test_a_write_upstream_wakes_the_watcher_of_a_cache(at: Setup) -> None:
     cache = MemoryPool()
     cache.upstream = at.pool
-    watching = at.api.watch("k", pool=cache)
+    watches = [at.api.watch("k", pool=cache), at.api.watch(prefix="k", pool=cache)]
     for number in range(2):
-        waiting = at.threads.submit(next, watching)
-        at.await_waiters(1)
+        waits = [at.threads.submit(next, watch) for watch in watches]
+        at.await_waiters(2)
         at.api.memorize(named(number)).wait()
-        assert waiting.result(30).data == number
+        assert [wait.result(30).data for wait in waits] == [number] * 2
+
+
+def test_a_watch_of_a_prefix_takes_any_number_of_entries(at: Setup) -> None:
+    async def watch() -> dict[str | None, int]:
+        return {entry.nickname: len(entry.data) async for entry in at.api.watch_async(prefix="w/", timeout=0)}
+
+    sizes = {f"w/{number}": number for number in range(250)} | {"w/large": 2 << 20}
+    at.server.memorize([laila.constant(bytes(size), nickname=name) for name, size in sizes.items()]).wait()
+    assert asyncio.run(watch()) == sizes
+    with pytest.raises(errors.HistoryCompacted, match="no history"):
+        next(at.api.watch(prefix="w/", after="1"))
+
+
+@only("local memory")
+def test_a_watcher_whose_view_is_gone_misses_nothing(at: Setup, monkeypatch: pytest.MonkeyPatch) -> None:
+    """So it is after a failover, and after more changes than a view keeps."""
+    monkeypatch.setattr(prefix_view, "MAX_BACKLOG", 2)
+    monkeypatch.setattr(prefix_view, "PAGE_ENTRIES", 2)
+    for name in "abcdef":
+        at.pool[name] = 0
+    watched = at.api.watch(prefix="", timeout=0)
+    assert len(list(itertools.islice(watched, 6))) == 6
+    at.pool.delete_many(list("abcd"))
+    at.pool["f"] = at.pool["g"] = 1
+    changes = sorted((entry.global_id, entry.data) for entry in watched)
+    assert changes == [*((name, None) for name in "abcd"), ("f", 1), ("g", 1)]
+
+
+@only("local sqlite")
+def test_a_watcher_learns_that_an_entry_was_put_back(at: Setup) -> None:
+    def read_between_two_writes(key: str) -> Any:
+        del at.pool.get_versioned
+        at.pool[key] = named("off")
+        current = at.pool.get_versioned(key)
+        at.pool[key] = on
+        return current
+
+    at.api.memorize(on := named("on")).wait()
+    at.pool.get_versioned = read_between_two_writes
+    assert [entry.data for entry in at.api.watch(prefix="k", timeout=0)] == ["off", "on"]
+
+
+@only("local memory")
+def test_a_prefix_with_too_many_entries_is_refused(at: Setup, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(prefix_view, "MAX_WATCHED", 1)
+    at.pool["a"] = at.pool["b"] = 1
+    with pytest.raises(errors.LimitExceeded, match="longer prefix"):
+        next(at.api.watch(prefix=""))
 
 
 @only("peer sqlite", "relay memory")
@@ -343,7 +443,7 @@ def test_waiters_take_no_threads_and_leave_room_for_other_calls(at: Setup) -> No
         await asyncio.sleep(0)
         at.await_waiters(64)
         assert len(set(threading.enumerate()) - before) <= 3
-        with pytest.raises(errors.Busy, match="max_requests"):
+        with pytest.raises(errors.Busy, match="prefix=.*max_requests"):
             await at.api.wait_for_async("k")
         calls = at.threads.submit(lambda: laila.FutureGroup(at.api.exists("k") for _ in range(300)).data)
         assert not any(calls.result(30))

@@ -183,6 +183,23 @@ class SharedPoolConformance(PoolConformance):
                         other["k"] = number
                     assert waiting.result(30).data == number
 
+    def test_a_watch_of_a_prefix_sees_the_changes_of_another_user(self, tmp_path: Path) -> None:
+        with self.make(tmp_path) as pool, self.make(tmp_path) as other, Policy() as policy:
+            pool.backend.recheck_interval = 3600 if pool.backend.feed() else 0.01
+            other["w/first"] = 0
+            watched = policy.watch(prefix="w/", pool=pool, timeout=3600)
+            assert next(watched).data == 0
+            with ThreadPoolExecutor(1) as thread, policy:  # closing the policy ends the wait
+                for value in (1, 2, None):
+                    waiting = thread.submit(next, watched)
+                    other["unrelated"] = value
+                    if value is None:
+                        del other["w/new"]
+                    else:
+                        other["w/new"] = value
+                    entry = waiting.result(60)
+                    assert (entry.global_id, entry.data, entry.removed) == ("w/new", value, value is None)
+
     def test_a_watched_large_record_is_not_read_again_and_again(
         self, pool: Pool, monkeypatch: pytest.MonkeyPatch
     ) -> None:

@@ -85,6 +85,46 @@ class PoolConformance:
             write()
             assert woken.wait(30)
 
+    def test_a_watch_of_a_prefix_gets_what_exists_and_then_each_change(self, pool: Pool) -> None:
+        def change() -> tuple[str | None, object, bool]:
+            entry = next(watched)
+            return entry.nickname, entry.data, entry.removed
+
+        with DefaultPolicy() as policy:
+            policy.memory.alpha_pool = pool
+            policy.memorize([variable(1, nickname="w/a"), constant(0, nickname="x"), constant(0)]).wait()
+            watched = policy.watch(prefix="w/", timeout=60)
+            assert change() == ("w/a", 1, False)
+            policy.memorize([constant(0, nickname="w"), constant(2, nickname="w/b")]).wait()
+            assert change() == ("w/b", 2, False)
+            policy.memorize(variable(3, nickname="w/a")).wait()
+            assert next(watched).version == policy.remember("w/a", versioned=True).result.version
+            policy.forget("w/b").wait()
+            assert change() == ("w/b", None, True)
+            policy.memorize(constant(4, nickname="w/a", ttl=0.05)).wait()
+            assert (first := change()) == ("w/a", None, True) or (first[1], change()[2]) == (4, True)
+            assert list(policy.watch(prefix="w/", timeout=0)) == []
+
+    def test_an_entry_is_forgotten_only_at_its_version(self, pool: Pool) -> None:
+        with DefaultPolicy() as policy:
+            policy.memory.alpha_pool = pool
+            policy.memorize(variable(1, nickname="k")).wait()
+            old = policy.remember("k", versioned=True).result
+            policy.memorize(old.evolve(2)).wait()
+            if pool.backend.swap_refusal:
+                with pytest.raises(errors.BadValue, match="conditional"):
+                    policy.forget("k", if_version=old.version).wait()
+                return
+            with pytest.raises(errors.ConditionFailed):
+                policy.forget("k", if_version=old.version).wait()
+            assert not pool.delete_if(old.global_id, old.version)
+            assert policy.remember("k", evolution=0).data == 1
+            assert (
+                policy.forget("k", if_version=policy.remember("k", versioned=True).result.version).data == 1
+            )
+            assert pool.keys(include_index=True) == []
+            assert pool.delete_if("plain", pool.put_if("plain", record(), None))
+
     # -- listings, expiry and the bound of a history ----------------------------------------------------------
 
     def test_a_listing_has_nicknames_sizes_and_times(self, pool: Pool) -> None:

@@ -36,7 +36,7 @@ class Kind:
 KINDS = {
     "replica": Kind(
         ".laila/format",
-        "replica 6",
+        "replica 7",
         lambda path: ReplicatedStore([path], timeout=5),
         lambda store: store.save("a", create_maif("writer")),
         lambda store: store.load("a"),

@@ -77,8 +77,10 @@ class LongPolls:
                 raise Closed(_CLOSED)
             held = self._held.get(source) or set()
             if limit is not None and len(held) >= limit:
-                advice = "wait for fewer entries at once, or give both nodes a larger Limits(max_requests=…)"
-                raise Busy(f"{limit} calls of this link are waiting for a write already; {advice}")
+                raise Busy(
+                    f"{limit} calls of this link are waiting for a write already; follow many entries with one "
+                    "laila.watch(prefix=…), or give both nodes a larger Limits(max_requests=…)"
+                )
             held.add(request)
             self._held[source] = held
 

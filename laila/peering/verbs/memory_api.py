@@ -42,8 +42,17 @@ from laila.peering.wire.messages import (
     REMEMBER,
     Opcode,
 )
+from laila.pools.backend import check_key
 from laila.pools.entries import Entry, Kind
-from laila.pools.ids import BLUEPRINT, EVOLUTION, MEMBERS, checked_nickname_id, selects, split_reference
+from laila.pools.ids import (
+    BLUEPRINT,
+    EVOLUTION,
+    MEMBERS,
+    checked_nickname_id,
+    resolve_global_id,
+    selects,
+    split_reference,
+)
 from laila.pools.listing import check_prefix
 from laila.pools.manifest_index import inner_key, list_record, manifest_reference
 from laila.system.display.prompt import HtmlRepr
@@ -238,9 +247,17 @@ class MemoryApi(HtmlRepr, ABC):
         nickname: str | Iterable[str] | None = None,
         evolution: int | None = None,
         missing_ok: bool = False,
+        if_version: str | Sequence[str] | NotGiven = NOT_GIVEN,
         **target: Unpack[Target],
     ) -> CallFuture:
         """Remove entries: a variable with its history, and a manifest with the entries that no other manifest has.
+
+        Example:
+            >>> import laila
+            >>> _ = laila.memorize(laila.constant("ada", nickname="owner")).wait()
+            >>> seen = laila.remember("owner", versioned=True).result
+            >>> laila.forget("owner", if_version=seen.version).data
+            1
 
         Args:
             *args: An id, nickname or entry, or a list of them.
@@ -248,13 +265,20 @@ class MemoryApi(HtmlRepr, ABC):
             nickname: A nickname, or a list of nicknames.
             evolution: Remove only this version from a variable's history.
             missing_ok: Ignore entries that do not exist.
+            if_version: Remove the entry only if it still has this `Entry.version`. For a list of entries, a list of
+                versions.
             **target: `pool` and `policy`, as for `remember`.
 
         Returns:
             A future whose `.data` is the number of entries removed. If one is missing and `missing_ok` is false, it
-            raises EntryNotFound, and nothing is removed.
+            raises EntryNotFound, and nothing is removed. With a condition, it raises ConditionFailed instead, as it
+            does if an entry has another version, and OutcomeUnknown if the answer was lost. Only a replicated pool
+            takes a condition on a manifest or on several entries, which it removes in one transaction.
         """
         node, store = self._target(target)
+        if not isinstance(if_version, NotGiven):
+            request = _conditional_forget(args, entry_ids, nickname, evolution, if_version, missing_ok)
+            return self._start_versioned(request, None, (node, store))
         future = _future(FORGET, args, entry_ids, nickname, evolution)
         return node._start(future, store, [future.ids, missing_ok])
 
@@ -405,42 +429,57 @@ class MemoryApi(HtmlRepr, ABC):
         key: str | Entry | None = None,
         *,
         nickname: str | None = None,
+        prefix: str | None = None,
         after: str | None = None,
         timeout: float | None = None,
         **target: Unpack[Target],
     ) -> Iterator[Entry]:
         """Yield an entry as soon as it exists, and then each new version. The iterator raises like `wait_for`.
 
-        A replicated pool yields every change in order, and for a removal an entry whose `removed` is true. It raises
-        HistoryCompacted if the caller falls too far behind. Other pools report no removals, and only the last of the
-        versions that are written while the caller is busy.
+        With `prefix`, it yields all entries whose nicknames begin with that, and then each change among them: also new
+        entries, and for a removal or an expiry an entry whose `removed` is true.
+
+        A replicated pool yields every change in order, including removals. It raises HistoryCompacted if the caller
+        falls too far behind. Other pools yield only the last of the versions of an entry that are written while the
+        caller is busy, and removals only with `prefix`.
 
         Example:
             >>> import laila
             >>> _ = laila.memorize(laila.variable(0.1, nickname="rate")).wait()
             >>> [entry.data for entry in laila.watch(nickname="rate", timeout=0.01)]
             [0.1]
+            >>> _ = laila.memorize(laila.constant("idle", nickname="workers/ada")).wait()
+            >>> workers = laila.watch(prefix="workers/")
+            >>> next(workers).nickname
+            'workers/ada'
+            >>> _ = laila.forget("workers/ada").wait()
+            >>> next(workers).removed
+            True
 
         Args:
             key: An id, a nickname or an entry.
             nickname: A nickname, instead of `key`.
-            after: The `Entry.version` that was seen last, to continue an earlier watch.
+            prefix: Instead of one entry, watch those that `keys(prefix=…)` lists, up to 100,000.
+            after: The `Entry.version` that was seen last, to continue an earlier watch. With `prefix`, only a
+                replicated pool can do that, and others raise HistoryCompacted. If that version is of a transaction
+                with several of the entries, they are all yielded again.
             timeout: Stop after this many seconds without a new version. By default the iterator never stops.
             **target: `pool` and `policy`, as for `remember`.
         """
-        return watching(self._waiting(NEXT, key, nickname, after, timeout, target), after)
+        return watching(self._watching(key, nickname, prefix, after, timeout, target), after)
 
     def watch_async(
         self,
         key: str | Entry | None = None,
         *,
         nickname: str | None = None,
+        prefix: str | None = None,
         after: str | None = None,
         timeout: float | None = None,
         **target: Unpack[Target],
     ) -> AsyncIterator[Entry]:
-        """Yield each version of an entry as `watch` does, for `async for` in asyncio or trio."""
-        return watching_async(self._waiting(NEXT, key, nickname, after, timeout, target), after)
+        """Yield the changes of an entry or a prefix as `watch` does, for `async for` in asyncio or trio."""
+        return watching_async(self._watching(key, nickname, prefix, after, timeout, target), after)
 
     def _updating(
         self,
@@ -456,6 +495,33 @@ class MemoryApi(HtmlRepr, ABC):
         reference = _one_key(key, None, "update")
         send = partial(node._pinned()._send, pool, None)
         return updating(send, key if isinstance(key, Entry) else reference, function, default, timeout)
+
+    def _watching(
+        self,
+        key: str | Entry | None,
+        nickname: str | None,
+        prefix: str | None,
+        after: str | None,
+        timeout: float | None,
+        target: Any,
+    ) -> Callable[[str | None], Steps[Entry | None]]:
+        """Check the arguments of a watch, and return its steps like `_waiting`."""
+        if prefix is None:
+            return self._waiting(NEXT, key, nickname, after, timeout, target)
+        from laila.peering.verbs.prefix_watch import (  # most programs do not need it
+            PrefixFuture,
+            PrefixWatcher,
+        )
+
+        if key is not None or nickname is not None:
+            raise BadValue("watch takes either one entry or prefix=, not both")
+        check_prefix(prefix)
+        check_key(prefix)
+        deadline_of(timeout)
+        node, pool = self._target(target)
+        send = partial(node._pinned()._send, pool, None, kind=PrefixFuture)
+        watcher = PrefixWatcher(send, str(prefix), after, timeout)
+        return lambda _: watcher.next_change()
 
     def _waiting(
         self,
@@ -481,11 +547,17 @@ class MemoryApi(HtmlRepr, ABC):
         collect(future)
         return future
 
-    def _send(self, pool: Any, nickname: str | None, request: VersionedRequest) -> VersionedFuture:
+    def _send(
+        self,
+        pool: Any,
+        nickname: str | None,
+        request: VersionedRequest,
+        kind: type[VersionedFuture] = VersionedFuture,
+    ) -> VersionedFuture:
         """Start a call that no `guarantee` block waits for, since a conflict within `update` is not a failure."""
         if pool is not None and (type(pool) is not str or not pool):
             self._check_pool(pool)
-        future = VersionedFuture(request, nickname)
+        future = kind(request, nickname)
         try:
             self._call_versioned(future, pool)
         except LailaError as error:
@@ -631,6 +703,31 @@ def _conditional_write(
         if entry._untraceable is not None and conditions[entry.global_id] is not None:
             raise unknown_fields.unchecked_replacement(entry._untraceable)
     return VersionedRequest.write(conditions, [item for entry in given for item in entry._to_store()]), plural
+
+
+def _conditional_forget(
+    args: tuple[Any, ...],
+    entry_ids: Any,
+    nickname: Any,
+    evolution: int | None,
+    if_version: str | Sequence[str],
+    missing_ok: bool,
+) -> VersionedRequest:
+    """Return the request for the arguments of `forget`."""
+    if evolution is not None:
+        raise BadValue("a condition applies to the latest version of an entry; leave out evolution=")
+    if nickname is not None and (args or entry_ids is not None):
+        raise BadValue("forget takes an id, entry_ids=… or nickname=…, but only one of them")
+    given, plural = _one_or_many(args, entry_ids if nickname is None else nickname, "forget takes an id")
+    if nickname is not None:
+        given = _ids((), None, given, None, "forget", whole=False)[0]
+    names = _ids((given,), None, None, None, "forget", whole=False)[0]
+    versions: Any = if_version if plural else [if_version]
+    are_distinct = len(set(map(resolve_global_id, names))) == len(names)
+    if not (names and are_distinct and isinstance(versions, list | tuple) and len(versions) == len(names)):
+        raise BadValue("a condition on a list needs distinct entries, and if_version= one version for each")
+    references = _ids((given,), None, None, None, "forget", whole=True)[0]
+    return VersionedRequest.forget(dict(zip(names, versions, strict=True)), references, bool(missing_ok))
 
 
 def _one_key(key: object, nickname: object, verb: str) -> str:

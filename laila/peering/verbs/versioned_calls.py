@@ -35,11 +35,11 @@ from laila.peering.verbs.long_poll import MAX_HOLD, LongPoll
 from laila.peering.verbs.versioned_operations import (
     READ,
     WAITS,
-    WRITE,
     VersionedAnswer,
     VersionedRequest,
+    opcode_of,
 )
-from laila.peering.wire.messages import MEMORIZE, REMEMBER, unpack
+from laila.peering.wire.messages import REMEMBER, unpack
 from laila.pools.entries import Entry, removal, variable
 from laila.pools.ids import resolve_global_id, without_scope
 from laila.pools.operations import outcome_unknown
@@ -69,13 +69,13 @@ NOT_GIVEN = NotGiven.NOT_GIVEN
 
 
 class VersionedFuture(CallFuture):
-    """The future of a conditional `memorize`, or of a `remember` whose entry has its version."""
+    """The future of a conditional `memorize` or `forget`, or of a `remember` whose entry has its version."""
 
     _unlisted = "answer_from request"
     __slots__ = ("_operation", "_outcome", "_version", "request")
 
     def __init__(self, request: VersionedRequest, nickname: str | None = None) -> None:
-        super().__init__(MEMORIZE if request.do == WRITE else REMEMBER, [request.key], False)
+        super().__init__(opcode_of(request), [request.key], False)
         self.request = request.checked()
         self.long_poll = request.do in WAITS
         self.entries = []  # `data` then copies the buffers, which may be a local pool's
@@ -105,17 +105,17 @@ class VersionedFuture(CallFuture):
     def read(self, envelope: bytes, buffers: tuple[Buffer, ...]) -> Any:
         return self._accept(VersionedAnswer.from_wire(self.request.do, unpack(envelope), buffers))
 
-    def _accept(self, answer: VersionedAnswer) -> Any:
+    def _accept(self, answer: Any) -> Any:
         if answer.key != self.request.key and answer.key != resolve_global_id(self.request.key):
             raise ProtocolError("the other side answered with another entry than was requested")
         self.ids = [answer.key]
         self._version = answer.version
         self._outcome = (answer.record is not None, answer.removed)
         self.request = self.request._replace(items=())
-        return [answer.record]
+        return [answer.record] if answer.forgotten is None else answer.forgotten
 
     def reject(self, error: BaseException, callbacks: bool = True) -> None:
-        if self.op is MEMORIZE and (
+        if self.request.writes and (
             isinstance(error, DeadlineExceeded | ProtocolError | RemoteError)
             or (isinstance(error, PeerLost) and error.executed != "no")
         ):

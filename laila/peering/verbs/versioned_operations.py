@@ -22,10 +22,10 @@ from laila.errors import (
 from laila.peering.verbs.long_poll import MAX_HOLD
 from laila.peering.verbs.pool_operations import may_block
 from laila.peering.verbs.repeated_read import Reading, RepeatedRead
-from laila.peering.wire.messages import MEMORIZE, ServiceAnswer, arguments_of, split_records
+from laila.peering.wire.messages import MEMORIZE, Opcode, ServiceAnswer, arguments_of, split_records
 from laila.pools.backend import Transactional
-from laila.pools.ids import resolve_global_id, split_reference
-from laila.pools.operations import outcome_unknown, require_found, store_if
+from laila.pools.ids import resolve_global_id, resolve_ids, split_reference
+from laila.pools.operations import forget_if, outcome_unknown, require_found, store_if
 from laila.system.buffers import Lease
 
 if TYPE_CHECKING:
@@ -38,14 +38,19 @@ WRITE = "write"
 WAIT = "wait"
 NEXT = "next"
 """Waits like `WAIT`, but for the very next change if the pool keeps them all."""
-WAITS = (WAIT, NEXT)
+PREFIX = "prefix"
+"""Waits for the changes of all entries whose names begin with the request's key; see prefix_watch.py."""
+FORGET = "forget"
+WAITS = (WAIT, NEXT, PREFIX)
 MAX_VERSION_LENGTH = 1024
+MAX_CURSOR = 1 << 18
 
 
 class VersionedRequest(NamedTuple):
     """A call on an entry. `version` is the one that a wait ignores; None means absent.
 
-    A write stores `items` if each key in `conditions` has its version. `key` is then the first of those.
+    A write stores `items` if each key in `conditions` has its version. `key` is then the first of those. A
+    `FORGET` removes `references` on such conditions.
     """
 
     do: str
@@ -54,6 +59,9 @@ class VersionedRequest(NamedTuple):
     seconds: float = 0.0
     conditions: Mapping[str, str | None] = {}
     items: Sequence[tuple[str, Encoded]] = ()
+    references: Sequence[str] = ()
+    missing_ok: bool = False
+    cursor: bytes = b""
 
     @classmethod
     def write(
@@ -61,31 +69,66 @@ class VersionedRequest(NamedTuple):
     ) -> VersionedRequest:
         return cls(WRITE, next(iter(conditions)), conditions=conditions, items=items)
 
+    @classmethod
+    def forget(
+        cls, conditions: Mapping[str, str], references: Sequence[str], missing_ok: bool
+    ) -> VersionedRequest:
+        key = next(iter(conditions))
+        return cls(FORGET, key, conditions=conditions, references=references, missing_ok=missing_ok)
+
+    @property
+    def writes(self) -> bool:
+        return self.do in (WRITE, FORGET)
+
+    @property
+    def ids(self) -> Sequence[str]:
+        """The ids of the entries whose earlier calls this one must not overtake."""
+        if self.do == WRITE:
+            return resolve_ids([key for key, _ in self.items], nicknames=False)
+        return resolve_ids(self.references or [self.key], nicknames=True)
+
     @property
     def is_for_update(self) -> bool:
         """Whether this is a read that a write will follow, and that may wait `seconds` for other such pairs."""
         return self.do == READ and self.seconds > 0
 
     def to_wire(self, pool: str | None) -> tuple[dict[str, Any], Sequence[Buffer]]:
+        fields: dict[str, Any] = {"do": self.do, "pool": pool}
+        if self.do == FORGET:
+            fields |= {"conditions": dict(self.conditions), "keys": list(self.references)}
+            return {**fields, "missing_ok": self.missing_ok}, ()
+        if self.do == PREFIX:
+            fields["cursor"] = self.cursor
         if self.do != WRITE:
-            fields = {"do": self.do, "pool": pool, "key": self.key, "version": self.version}
+            fields |= {"key": self.key, "version": self.version}
             return {**fields, "seconds": float(self.seconds)}, ()
         heads, counts, buffers = split_records([record for _, record in self.items])
         items = [[key for key, _ in self.items], heads, counts]
-        return {"do": WRITE, "pool": pool, "conditions": dict(self.conditions), "items": items}, buffers
+        return {**fields, "conditions": dict(self.conditions), "items": items}, buffers
 
     @classmethod
     def from_wire(cls, fields: Any, buffers: Sequence[Buffer]) -> tuple[VersionedRequest, str | None]:
         """Return a peer's request and the name of its pool. Raises BadValue."""
         match fields:
             case {
-                "do": "read" | "wait" | "next" as do,
+                "do": "read" | "wait" | "next" | "prefix" as do,
                 "pool": None | str() as pool,
                 "key": str(key),
                 "version": None | str() as version,
                 "seconds": float(seconds),
             } if seconds >= 0 and not buffers:
-                return cls(do, key, version, min(seconds, MAX_HOLD)).checked(), pool
+                cursor = fields.get("cursor", b"")
+                if type(cursor) is bytes and len(cursor) <= MAX_CURSOR:
+                    return cls(do, key, version, min(seconds, MAX_HOLD), cursor=cursor).checked(), pool
+            case {
+                "do": "forget",
+                "pool": None | str() as pool,
+                "conditions": dict(conditions),
+                "keys": list(keys),
+                "missing_ok": bool(missing_ok),
+            } if conditions and all(type(key) is str for key in keys) and not buffers:
+                if conditions.keys() <= set(keys):
+                    return cls.forget(conditions, keys, missing_ok).checked(), pool
             case {
                 "do": "write",
                 "pool": None | str() as pool,
@@ -101,9 +144,9 @@ class VersionedRequest(NamedTuple):
     def checked(self) -> VersionedRequest:
         """Return this request. Raises BadValue if its key or version cannot be used."""
         for key, version in (self.conditions or {self.key: self.version}).items():
-            if selector := split_reference(key)[1]:
+            if self.do != PREFIX and (selector := split_reference(key)[1]):
                 raise BadValue(f"this call works on the latest version of an entry; leave out {selector[1:]}")
-            if version is not None:
+            if version is not None or self.do == FORGET:
                 check_version(version)
         return self
 
@@ -112,6 +155,7 @@ class VersionedAnswer(NamedTuple):
     """The key and version of an entry, and after a read its record.
 
     A wait that has run out has no record. Its version, if it has one, is the point from which to continue.
+    `forgotten` is the number of entries that a `FORGET` has removed.
     """
 
     key: str
@@ -119,8 +163,11 @@ class VersionedAnswer(NamedTuple):
     record: Encoded | None = None
     removed: bool = False
     lease: Lease | None = None
+    forgotten: int | None = None
 
     def to_wire(self) -> ServiceAnswer:
+        if self.forgotten is not None:
+            return ServiceAnswer({"key": self.key, "forgotten": self.forgotten}, ())
         head, buffers = self.record or (None, ())
         return ServiceAnswer(
             {"key": self.key, "version": self.version, "head": head, "removed": self.removed}, buffers
@@ -134,11 +181,18 @@ class VersionedAnswer(NamedTuple):
                 return cls(key, version, Encoded(head, tuple(buffers)))
             case "write", {"key": str(key), "version": str(version)}:
                 return cls(key, version)
+            case "forget", {"key": str(key), "forgotten": int(forgotten)}:
+                return cls(key, forgotten=forgotten)
             case "wait" | "next", {"key": str(key), "version": None}:
                 return cls(key)
             case "next", {"key": str(key), "version": str(version), "removed": bool(removed)}:
                 return cls(key, version, None, removed)
         raise ProtocolError(f"the other side's answer to a {do} of a version is invalid")
+
+
+def opcode_of(request: VersionedRequest) -> Opcode:
+    """Return the plain operation that a request counts as."""
+    return {WRITE: Opcode.MEMORIZE, FORGET: Opcode.FORGET}.get(request.do, Opcode.REMEMBER)
 
 
 def check_version(version: object) -> None:
@@ -169,7 +223,7 @@ class VersionedOperation(RepeatedRead):
         self._nickname = nickname
         self._reading = reading
         self.writing: Callable[[Callable[[], VersionedAnswer]], VersionedAnswer] = operator.call
-        self._pools = list(_chain(pool))
+        self._pools = list(chain_of(pool))
         self._keys = list(dict.fromkeys((request.key, resolve_global_id(request.key))))
         self._follows = request.do == NEXT and pool.transactional and pool.upstream is None
         self._after = request.version
@@ -181,12 +235,12 @@ class VersionedOperation(RepeatedRead):
 
     def start(self, source: str, *, defer: bool = False) -> None:
         """Begin, after the earlier calls of this source on the entry."""
-        keys = {*self._keys, *self._request.conditions}
+        keys = {*self._keys, *self._request.conditions, *self._request.ids}
         self._submit([(source, self._pools[0].global_id, key) for key in keys], defer)
 
     def _run(self) -> None:
         try:
-            if self._request.do == WRITE:
+            if self._request.writes:
                 self.end(self.writing(partial(_write, self._pools[0], self._nickname, self._request)))
             elif self._request.do == READ:
                 current = self._read()
@@ -232,14 +286,15 @@ class VersionedOperation(RepeatedRead):
                 pool.changes.remove(key, self._wake)
 
 
-def _chain(pool: Pool | None) -> Iterator[Pool]:
+def chain_of(pool: Pool | None) -> Iterator[Pool]:
+    """Yield a pool, and those that it reads through to."""
     while pool is not None:
         yield pool
         pool = pool.upstream
 
 
 def _write(pool: Pool, nickname: str, request: VersionedRequest) -> VersionedAnswer:
-    """Store entries on the request's conditions."""
+    """Store or remove entries on the request's conditions."""
     if pool.upstream is not None:
         raise BadValue(
             f"pool {nickname!r} reads through to another pool, and no condition holds for both at once; "
@@ -247,13 +302,20 @@ def _write(pool: Pool, nickname: str, request: VersionedRequest) -> VersionedAns
         )
     key = request.key
     conditions = request.conditions
-    version = store_if(pool, conditions, request.items)
-    if version is None:
-        subject = f"the entry {key}" if len(conditions) == 1 else f"one of the {len(conditions)} entries"
-        problem = (
-            "was changed or removed after it was read; read it again, or use laila.update"
-            if any(conditions.values())
-            else "exists already; remember it, or leave out if_absent= to replace it"
+    if request.do == FORGET:
+        forgotten = forget_if(pool, nickname, conditions, request.references, request.missing_ok)
+        if forgotten is not None:
+            return VersionedAnswer(key, forgotten=forgotten)
+    elif (version := store_if(pool, conditions, request.items)) is not None:
+        return VersionedAnswer(key, version)
+    subject = f"the entry {key}" if len(conditions) == 1 else f"one of the {len(conditions)} entries"
+    subject += f" in pool {nickname!r}"
+    if request.do == FORGET:
+        raise ConditionFailed(
+            f"nothing was removed: {subject} was changed or removed after it was read; read it again"
         )
-        raise ConditionFailed(f"nothing was stored: {subject} in pool {nickname!r} {problem}")
-    return VersionedAnswer(key, version)
+    if any(conditions.values()):
+        problem = "was changed or removed after it was read; read it again, or use laila.update"
+    else:
+        problem = "exists already; remember it, or leave out if_absent= to replace it"
+    raise ConditionFailed(f"nothing was stored: {subject} {problem}")

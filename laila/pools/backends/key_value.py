@@ -16,6 +16,7 @@ from laila.codec import Encoded
 from laila.errors import BadConfig, BadValue, LailaError, StorageError
 from laila.pools.backend import Backend, Usage, encode_keys
 from laila.pools.base import Pool, PoolCapabilities
+from laila.pools.entries import deadline_of
 from laila.pools.record_format import pack, unpack
 from laila.pools.server_clock import ServerClock
 from laila.system.forks import unlocked_in_child
@@ -167,9 +168,10 @@ class _KeyValueBackend(Backend):
         if after is None and self._pool.capabilities.shared:
             if self.swap_refusal:  # reclaiming an expired entry could remove a newer one
                 raise BadValue(self.swap_refusal)
-            if self._kind._server_time is KeyValuePool._server_time:
+            expires = before is not None and deadline_of(before) is not None
+            if expires and self._kind._server_time is KeyValuePool._server_time:
                 raise BadValue(
-                    f"{self._kind.__name__} cannot reclaim expired entries, because this machine's clock may be "
+                    f"{self._kind.__name__} cannot remove entries that expire, because this machine's clock may be "
                     "fast; override `_server_time` with the store's own clock"
                 )
         with self._calling("write to", [key]) as pool:

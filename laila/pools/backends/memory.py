@@ -176,6 +176,11 @@ class MemoryBackend(Backend, Searchable, Versioned):
             self._versions[key] = version
         return version
 
+    def remove_if(self, key: str, version: str) -> bool:
+        with self._writing:
+            require_open(self)
+            return self._versions.get(key) == version and self._drop(key)
+
     # The caller of each method below has the lock.
 
     def _absent(self, batch: Mapping[str, Encoded]) -> dict[str, Encoded]:

@@ -27,6 +27,7 @@ import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import closing, suppress
 from functools import partial
+from itertools import chain
 from typing import Any, ClassVar, NamedTuple, TypeVar
 
 from laila.codec import Encoded
@@ -40,6 +41,7 @@ from laila.pools.backend import (
     Served,
     Shared,
     Tagged,
+    TagListing,
     Usage,
     decode_keys,
     encode_keys,
@@ -52,7 +54,7 @@ from laila.pools.backends.server import ServerNamespace, ServerOptions, system_r
 from laila.pools.base import Pool, PoolCapabilities
 from laila.pools.record_format import pack, packed_size, peek_many, unpack
 from laila.pools.server_clock import ServerClock
-from laila.pools.subscriptions import FEED_TURN, Feed, Notifications
+from laila.pools.subscriptions import ANY_KEY, FEED_TURN, Feed, Notifications
 from laila.system import buffers, forks
 from laila.system.concurrency import wait_until
 from laila.system.servers.postgres_session import (
@@ -141,7 +143,7 @@ class PostgresPool(Pool):
         self.server = self.backend.server
 
 
-class PostgresBackend(Backend, BatchRemoving, Searchable, Served, Shared, Tagged):
+class PostgresBackend(Backend, BatchRemoving, Searchable, Served, Shared, Tagged, TagListing):
     def __init__(self, options: ServerOptions) -> None:
         self.name = options.name
         self.timeout = options.timeout
@@ -233,6 +235,10 @@ class PostgresBackend(Backend, BatchRemoving, Searchable, Served, Shared, Tagged
 
     def keys_from(self, prefix: str) -> list[str]:
         return self.keys_named(prefix)
+
+    def tags_named(self, prefix: str) -> list[tuple[str, str]]:
+        keys = self.keys_named(prefix) if prefix else self.keys()
+        return [(key, tag) for key, tag in zip(keys, self.tags(keys), strict=True) if tag]
 
     def _keys(self, condition: str, *values: bytes) -> list[str]:
         source = f"FROM laila_records WHERE pool = $1 {condition}"
@@ -379,7 +385,19 @@ class PostgresBackend(Backend, BatchRemoving, Searchable, Served, Shared, Tagged
                     if locked := session.read(f"SELECT pg_try_advisory_lock({self._listening_lock})")[0][0]:
                         yield keys
                 ids = set(b" ".join(session.notifications(FEED_TURN)).decode().split())
-                yield (key for key in keys if "*" in ids or _id(key.encode()).hex() in ids) if ids else ()
+                if not ids:
+                    yield ()
+                elif "*" in ids:
+                    yield keys
+                else:
+                    subscribed = (key for key in keys if _id(key.encode()).hex() in ids)
+                    yield chain(subscribed, self._keys_of(session, ids) if ANY_KEY in keys else ())
+
+    def _keys_of(self, session: PostgresSession, ids: Collection[str]) -> list[str]:
+        """Return the keys for the ids in notifications. Those of removed entries are unknown: `ANY_KEY`."""
+        rows = session.read(sql.rows("key"), self.name, sql.array(map(bytes.fromhex, ids)), cached=True)
+        keys = decode_keys(self, (key for _, key in rows))
+        return keys if len(keys) == len(ids) else [*keys, ANY_KEY]
 
     # -- commits that a standby may lack -----------------------------------------------------------------
 

@@ -47,6 +47,7 @@ from laila.pools.backend import (
     Served,
     Shared,
     Tagged,
+    TagListing,
     Usage,
     after_change,
     before_change,
@@ -204,7 +205,7 @@ class S3Pool(Pool):
         self.bucket = self.backend.bucket
 
 
-class S3Backend(Backend, BatchRemoving, Searchable, Served, Shared, Tagged):
+class S3Backend(Backend, BatchRemoving, Searchable, Served, Shared, Tagged, TagListing):
     durability = "depends on the server"
     peeks_cheaply = True
     writes_in_order = False
@@ -344,19 +345,22 @@ class S3Backend(Backend, BatchRemoving, Searchable, Served, Shared, Tagged):
         return list(buffers.foreseen(self.keys_named(""), len))
 
     def keys_named(self, prefix: str) -> Iterator[str]:
-        names = (one["Key"].removeprefix(self._prefix) for one in self._list())
+        return (key for key, _ in self.tags_named(prefix))
+
+    def tags_named(self, prefix: str) -> Iterator[tuple[str, str]]:
+        require_open(self)
+        objects = ((one["Key"].removeprefix(self._prefix), _tag(one)) for one in self._list())
         seen: set[str] = set()
-        while page := list(islice(names, 1000)):
-            hashed = [name for name in page if name.endswith(HASHED_SUFFIX)]
-            plain = (
-                decode_file_name(name, MAX_STORED_NAME) for name in page if not name.endswith(HASHED_SUFFIX)
-            )
-            for key in *plain, *self._each(self._key_inside, hashed):
+        while tags := dict(islice(objects, 1000)):
+            hashed = [name for name in tags if name.endswith(HASHED_SUFFIX)]
+            inside = dict(zip(hashed, self._each(self._key_inside, hashed), strict=True))
+            for name, tag in tags.items():
+                key = inside[name] if name in inside else decode_file_name(name, MAX_STORED_NAME)
                 if key is not None and key not in seen:
                     raw = key.encode()
                     if file_name(raw, MAX_NAME) != file_name(raw, MAX_STORED_NAME):  # it may have both names
                         seen.add(key)
-                    yield key
+                    yield key, tag
 
     def measure(self, *, sizes: bool) -> Usage:
         lengths = [listed["Size"] for listed in self._list()]

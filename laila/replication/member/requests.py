@@ -25,7 +25,7 @@ from laila.replication.commands import (
     decode_part,
     pack,
 )
-from laila.replication.member import checks
+from laila.replication.member import checks, label_changes
 from laila.replication.member.clock import bounded
 from laila.replication.member.exchange import Superseded
 from laila.replication.member.expiry import Accesses, Scope, scope_of_keys, scope_of_labels, scope_of_range
@@ -47,7 +47,9 @@ MAX_TASKS = 64
 """The most requests that use the disk or other members at once."""
 MAX_POLLS = 10_000
 MAX_SNAPSHOTS = 32
-_POLLS = protocol.Changes, protocol.AwaitRow, protocol.GetForUpdate
+_POLLS = protocol.Changes, protocol.AwaitRow, protocol.AwaitLabels, protocol.GetForUpdate
+MAX_WATCH_LAG = 5000
+"""The revisions after which a waiting watcher reads, although none concerns it. The history would leave it behind."""
 _FEW_KEYS = 2
 """The most keys that are read at once. A larger read is a task, since it may take long and have a large answer."""
 _PROGRESS = 10 * timeouts.TICK
@@ -420,6 +422,31 @@ class Requests:
         if not differs():
             await self._tasks.until(is_over, min(request.seconds, timeouts.LONG_POLL))
         return differs()
+
+    async def _label_changes(self, reply: Reply, request: protocol.LabelChanges) -> tuple[int, Any]:
+        # What exists must not include rows that are due. A later expiry is a change like any other.
+        scope = scope_of_labels(self._table, request.start, request.end) if request.since is None else ()
+        await self._tasks.answer_of(lambda reply: self._member.lead().read(reply, scope, lambda: None))
+        await self._tasks.between_transactions()
+        return self._table.header.revision, label_changes.next_page(self._machine, request)
+
+    async def _await_labels(self, reply: Reply, request: protocol.AwaitLabels) -> bool:
+        checked = request.since
+
+        def is_due() -> bool:
+            nonlocal checked
+            if self._member.leadership is not leadership:
+                return True
+            if self._table.header.revision > request.since + MAX_WATCH_LAG:
+                return True
+            if self._machine.last_change <= checked:
+                return False
+            keys = self._machine.changed_since(checked, (request.start, request.end))
+            checked = self._machine.last_change
+            return keys != []
+
+        leadership = self._member.lead()
+        return await self._tasks.until(is_due, min(request.seconds, timeouts.LONG_POLL))
 
     def _skip_to(self, reply: Reply, request: protocol.SkipTo) -> None:
         self._member.lead().skip_to(reply, request.revision)

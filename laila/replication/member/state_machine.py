@@ -127,7 +127,8 @@ class StateMachine:
         self.changed_files: dict[bytes, bool] = {}
         self.last_change = table.header.revision
         self._recent_floor = self.last_change
-        self._recent: deque[tuple[int, bytes]] = deque()
+        self._recent: deque[tuple[int, bytes, tuple[bytes, ...]]] = deque()
+        """The revision and the key of each recent change, and the labels of its row before and after it."""
         self._recent_bytes = 0
         self._released = OrderedDict.fromkeys(table.keepers())
         """The keepers whose rows may be removed.
@@ -167,15 +168,21 @@ class StateMachine:
             header.applied = Applied(index, entry.term, index, entry.membership)
         return result
 
-    def changed_since(self, revision: int) -> list[bytes] | None:
-        """Return the keys that have changed after a revision, or None if they are no longer known."""
+    def changed_since(
+        self, revision: int, label_range: tuple[bytes, bytes] | None = None
+    ) -> list[bytes] | None:
+        """Return the keys that have changed after a revision, or None if they are no longer known.
+
+        With `label_range`, only those count whose label was or is from its start up to before its end.
+        """
         if revision < self._recent_floor:
             return None
         keys = set()
-        for changed, key in reversed(self._recent):
+        for changed, key, labels in reversed(self._recent):
             if changed <= revision:
                 break
-            keys.add(key)
+            if label_range is None or any(label_range[0] <= label < label_range[1] for label in labels):
+                keys.add(key)
         return list(keys)
 
     def due_keys(self, time: float) -> Iterator[bytes]:
@@ -263,7 +270,7 @@ class StateMachine:
             put.key, revision, put.size, put.digest, put.label, put.summary, expires, put.keeper, put.value
         )
         old = self.table.put(row)
-        self._note_change(put.key, old, revision, removed=False)
+        self._note_change(put.key, old, revision, put.label, removed=False)
         if old is not None and old.label != put.label:
             self._release(old.label)
         if expires is not None:
@@ -271,7 +278,7 @@ class StateMachine:
 
     def _delete(self, row: Row, revision: int) -> None:
         self.table.delete(row)
-        self._note_change(row.key, row, revision, removed=True)
+        self._note_change(row.key, row, revision, None, removed=True)
         self._release(row.label)
 
     def _release(self, label: bytes | None) -> None:
@@ -286,9 +293,11 @@ class StateMachine:
     def _is_kept(self, keeper: bytes | None) -> bool:
         return keeper is not None and next(self.table.labelled(keeper, keeper + b"\0"), None) is not None
 
-    def _note_change(self, key: bytes, old: Row | None, revision: int, *, removed: bool) -> None:
+    def _note_change(
+        self, key: bytes, old: Row | None, revision: int, label: bytes | None, *, removed: bool
+    ) -> None:
         if old is not None:
-            self.table.history.add(old, revision, self._wall(), removed=removed)
+            self.table.history.add(old, revision, self._wall(), removed=removed, label=label)
             if old.value is None:
                 self._retention.replace(old)
         if key.startswith(FILE):
@@ -297,11 +306,12 @@ class StateMachine:
                 "INSERT OR REPLACE INTO unsynced_files VALUES (?, ?)", (key, revision)
             )
         self.last_change = revision
-        self._recent.append((revision, key))
-        self._recent_bytes += len(key)
+        labels = tuple(filter(None, {label, old and old.label}))
+        self._recent.append((revision, key, labels))
+        self._recent_bytes += len(key) + sum(map(len, labels))
         while len(self._recent) > _RECENT_CHANGES or self._recent_bytes > PAGE_BYTES:
-            self._recent_floor, forgotten = self._recent.popleft()
-            self._recent_bytes -= len(forgotten)
+            self._recent_floor, key, labels = self._recent.popleft()
+            self._recent_bytes -= len(key) + sum(map(len, labels))
 
     def _expire(self, revision: int, command: Expire) -> Steps[None]:
         for count, key in enumerate(command.keys, 1):

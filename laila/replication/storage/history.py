@@ -18,17 +18,18 @@ MAX_REVISIONS = 100_000
 MAX_BYTES = 64 << 20
 """Beyond this size, the oldest versions lose their values."""
 MAX_KEY_BYTES = 32 << 20
-"""Beyond this size of their keys, the oldest versions are dropped."""
+"""Beyond this size of their keys and labels, the oldest versions are dropped."""
 _DISK_SHARE = 16
 """Neither the values nor the keys of the history take more than this fraction of the disk."""
 _TRIM_ROWS = 20_000
 """The most rows that one call trims, so that it does not hold up heartbeats."""
 
-# The id of a version is the total size of all versions before it, and `keys` that of their keys and its own.
+# The id of a version is the total size of all versions before it, and `keys` that of their keys and labels and
+# its own. `next_label` is that of the version that has replaced it, if that has another one.
 SCHEMA = """
 CREATE TABLE history (
     id INTEGER PRIMARY KEY, key BLOB, revision INTEGER, ended INTEGER, removed INTEGER, time REAL,
-    keys INTEGER, size INTEGER, digest BLOB, value BLOB
+    keys INTEGER, size INTEGER, digest BLOB, label BLOB, next_label BLOB, value BLOB
 );
 CREATE INDEX history_by_key ON history (key, ended);
 CREATE INDEX history_files ON history (digest) WHERE value IS NULL AND digest IS NOT NULL;
@@ -36,6 +37,15 @@ CREATE TABLE history_state (floor INTEGER, emptied INTEGER);
 INSERT INTO history_state VALUES (0, 0);
 """
 _NEXT = "SELECT revision, ended, removed, size, digest, value FROM history WHERE key = ? AND ended > ? ORDER BY ended"
+_LABELLED = """
+WITH versions AS MATERIALIZED (
+    SELECT id, key, revision, ended, label, removed OR next_label < :start OR next_label >= :end AS left_range
+    FROM history WHERE id > :older AND label >= :start AND label < :end
+)
+SELECT revision, key, label, FALSE, id FROM versions WHERE (revision, key) >= (:revision, :key)
+UNION ALL SELECT ended, key, label, TRUE, id FROM versions WHERE left_range AND (ended, key) >= (:revision, :key)
+ORDER BY 1, 2 LIMIT :limit
+"""
 
 
 class Change(NamedTuple):
@@ -44,6 +54,30 @@ class Change(NamedTuple):
     key: bytes
     revision: int
     row: Row | None
+
+
+class Position(NamedTuple):
+    """A place in the order of all changes. Those of one transaction are ordered by their keys."""
+
+    revision: int
+    key: bytes
+
+
+class Event(NamedTuple):
+    """A write or a removal. `id` is that of the version in the history, or None for a current row."""
+
+    revision: int
+    key: bytes
+    label: bytes
+    removed: bool
+    id: int | None
+
+
+def compacted(after: int) -> HistoryCompacted:
+    return HistoryCompacted(
+        f"the changes after version {after} are no longer kept, so the watch would miss some; watch again "
+        "without after= to continue from the current version"
+    )
 
 
 def capacity(disk: int) -> int:
@@ -73,14 +107,17 @@ class History:
         self._max_key_bytes = min(MAX_KEY_BYTES, disk // _DISK_SHARE)
         return self._max_bytes < before
 
-    def add(self, row: Row, ended: int, time: float, *, removed: bool) -> None:
+    def add(self, row: Row, ended: int, time: float, *, removed: bool, label: bytes | None = None) -> None:
+        """Keep a version that was removed, or replaced by one with this label."""
+        next_label = None if removed or label == row.label else label or b""
         id = self._end + 1
         self._end += 1 + row.size
-        self._keys += len(row.key)
+        self._keys += len(row.key) + len(row.label or b"") + len(next_label or b"")
         self._copied += len(row.value or b"")
         digest, value = (row.digest, row.value) if self._copied < self._max_bytes else (None, None)
-        fields = id, row.key, row.revision, ended, removed, time, self._keys, row.size, digest, value
-        self._execute("INSERT INTO history VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?)", fields)
+        fields = id, row.key, row.revision, ended, removed, time, self._keys, row.size, digest
+        insert = "INSERT INTO history VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)"
+        self._execute(insert, (*fields, row.label, next_label, value))
 
     def next_change(self, rows: Mapping[bytes, Row | None], after: int) -> Change | None:
         """Return the first change of any of these keys after a revision. Raises HistoryCompacted.
@@ -107,11 +144,31 @@ class History:
                 changes.append(Change(key, current.revision, current))
         first = min(changes, key=lambda change: change.revision, default=None)
         if not traced or (first and first.row and not first.row.digest):
-            raise HistoryCompacted(
-                f"the changes after version {after} are no longer kept, so the watch would miss some; watch again "
-                "without after= to continue from the current version"
-            )
+            raise compacted(after)
         return first
+
+    def labelled(self, start: bytes, end: bytes, since: int, first: Position, limit: int) -> list[Event]:
+        """Return the writes and removals of the versions that have ended after `since`, from a position on.
+
+        Only labels from `start` up to before `end` count, and a row that leaves them counts as removed. Raises
+        HistoryCompacted.
+        """
+        if since < self._floor:
+            raise compacted(since)
+        older = self._execute(
+            "SELECT id FROM history WHERE ended <= ? ORDER BY id DESC LIMIT 1", (since,)
+        ).get
+        values = {"older": older or 0, "start": start, "end": end, "limit": limit, **first._asdict()}
+        return list(map(Event._make, self._execute(_LABELLED, values)))
+
+    def row(self, event: Event) -> Row:
+        """Return the version that an event has written. Raises HistoryCompacted if its value is gone."""
+        size, digest, value = self._execute(
+            "SELECT size, digest, value FROM history WHERE id = ?", (event.id,)
+        ).get
+        if digest is None:
+            raise compacted(event.revision - 1)
+        return Row(event.key, event.revision, size, digest, value=value)
 
     def value(self, key: bytes, digest: bytes) -> bytes | None:
         result = self._execute(

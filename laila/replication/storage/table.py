@@ -197,6 +197,15 @@ class Reader:
         """Yield the rows from the label `start` up to before `end`, in order and without their values."""
         return map(verified, self._execute(_LABELLED, (start, after_key, end)))
 
+    def written(self, start: bytes, end: bytes, first: history.Position, limit: int) -> list[history.Event]:
+        """Return the writes of the rows from the label `start` up to before `end`, from a position on."""
+        return list(map(history.Event._make, self._execute(_WRITTEN, (start, end, *first, limit))))
+
+    def has_more_labelled(self, start: bytes, end: bytes, count: int) -> bool:
+        """Return whether more than this many rows have a label from `start` up to before `end`."""
+        query = "SELECT 1 FROM rows WHERE label >= ? AND label < ? LIMIT 1 OFFSET ?"
+        return self._execute(query, (start, end, count)).get is not None
+
     def last_write(self, label: bytes) -> int:
         """Return the highest revision of the rows with this label, or 0."""
         query = "SELECT max(revision) FROM rows WHERE label = ? AND label IS NOT NULL"
@@ -341,6 +350,10 @@ _STAT = f"SELECT {_WITHOUT_VALUE} FROM rows WHERE key = ?"  # noqa: S608
 _SCAN = f"SELECT {_WITHOUT_VALUE} FROM rows WHERE key >= ? AND key < ? ORDER BY key"  # noqa: S608
 _UNHELD = "SELECT expires, key FROM rows WHERE expires IS NOT NULL AND held = 0 ORDER BY expires, key"
 _HELD = "SELECT expires, key FROM rows WHERE keeper = ? AND held = 1 ORDER BY expires, key"
+_WRITTEN = (
+    "SELECT revision, key, label, FALSE, NULL FROM rows INDEXED BY rows_by_label "
+    "WHERE label IS NOT NULL AND label >= ? AND label < ? AND (revision, key) >= (?, ?) ORDER BY revision, key LIMIT ?"
+)
 _LABELLED = (
     f"SELECT {_WITHOUT_VALUE} FROM rows WHERE label IS NOT NULL AND (label, key) > (?, ?) AND label < ? "  # noqa: S608
     "ORDER BY label, key"

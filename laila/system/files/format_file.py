@@ -19,7 +19,7 @@ from laila.errors import StorageError
 from laila.system.files.durable_files import closing, make_directory, replace_durably, reported
 
 # The formats of this build. Shared stores and agents have one, because they may use the same directory.
-REPLICA = "replica 6"
+REPLICA = "replica 7"
 SHARED = "shared 1"
 POOL = "pool 1"
 
@@ -41,7 +41,7 @@ def unknown_format(where: str, stated: bytes, known: str, record: str) -> Storag
         advice += f"; if there was none, {record} is damaged"
     if text == REPLICA:
         advice = "open it with ReplicatedStore, which also reads its log"
-    elif re.fullmatch("replica [1-5]", text) and known == REPLICA:
+    elif re.fullmatch("replica [1-6]", text) and known == REPLICA:
         advice = "back it up with the build that wrote it, and run `laila backup restore` with this one"
     return StorageError(
         f"{where} has an unknown format: it is {text!r}, and this program needs {known!r}; {advice}",

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import itertools
 import os
+import signal
 import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -16,6 +17,8 @@ import pytest
 import laila
 from laila import ReplicatedPool, constant
 from laila.errors import ConditionFailed, QuorumLost, StorageError
+from laila.pools.table import Table
+from laila.tables.opening import open_table
 from tests.peering.slow_line import slow_line
 from tests.stores.replicated.support import Cluster, artifact, replica, url
 from tests.stores.shared.mounts import mounted
@@ -55,6 +58,38 @@ def test_one_claim_wins_across_the_rebuild_of_the_leader(cluster: Cluster) -> No
     followers[0].kill()  # the rebuilt member is needed now
     assert [one.result() for one in early] == [not won for won in late]
     assert [value[0] == "second" for value in laila.remember(keys, pool=second).data] == late
+
+
+@pytest.mark.thorough
+def test_waits_outlast_a_paused_leader(cluster: Cluster) -> None:
+    leader, follower, _ = cluster.start().by_role(cluster.admin())
+    pool = cluster.pool()
+    pool["w/a"] = 1
+    watches = [
+        laila.watch(prefix="w/", pool=pool, timeout=60),
+        cluster.peer(follower).watch(prefix="w/", timeout=60),
+    ]
+    assert [next(watch).data for watch in watches] == [1, 1]
+    address = f"laila://{leader.address},{follower.address}/alpha"
+    with (
+        ThreadPoolExecutor(4) as threads,
+        open_table(address, cluster.secret, cluster.policy()) as through_nodes,
+    ):
+
+        def changes(table: Table) -> bool:
+            return any(table.wait("tasks/a", None, 60) for _ in range(3))
+
+        waits = [threads.submit(changes, table) for table in (pool.table, through_nodes)]
+        entries = [threads.submit(next, watch) for watch in watches]
+        assert not through_nodes.wait("tasks/a", None, 0.2)
+        leader.signal(signal.SIGSTOP)
+        try:
+            pool["w/b"] = 2
+            pool.table.put("tasks/a", None)
+            assert [entry.result().data for entry in entries] == [2, 2]
+            assert all(wait.result() for wait in waits)
+        finally:
+            leader.kill()
 
 
 @pytest.mark.thorough

@@ -172,10 +172,51 @@ def test_a_watch_gets_every_change_in_order(api: MemoryApi, pool: ReplicatedPool
     ]
 
 
+def test_a_list_and_a_manifest_are_forgotten_on_their_conditions(
+    api: MemoryApi, pool: ReplicatedPool
+) -> None:
+    api.memorize([manifest := checkpoint(1), variable(1, nickname="k")]).wait()
+    first = api.remember("checkpoint", versioned=True).result.version
+    second = api.update("k", lambda old: old + 1).version
+    rows = pool.count()
+    with pytest.raises(ConditionFailed):
+        api.forget([manifest, "k"], if_version=[first, first]).wait()
+    assert pool.count() == rows
+    api.forget([manifest, "k"], if_version=[first, second]).wait()
+    assert pool.keys(include_index=True) == []
+
+
+def test_a_watch_of_a_prefix_gets_every_change_in_order(api: MemoryApi, pool: ReplicatedPool) -> None:
+    def changes(watch: Iterator[laila.Entry]) -> list[tuple[str | None, object]]:
+        return [(entry.nickname, entry.data) for entry in watch]
+
+    existing = {f"w/{number}": number for number in range(1100)}  # one transaction, and more than one page
+    laila.memorize([constant(value, nickname=name) for name, value in existing.items()], pool=pool).wait()
+    watched = api.watch(prefix="w/", timeout=0)
+    first = next(watched)
+    later = [
+        ("w/new", 1),
+        ("w/new", os.urandom(100_000)),
+        ("w/new", None),
+        *((f"w/{n}", -1) for n in range(30)),
+    ]
+    for name, value in later:
+        entry = constant(value, nickname=name)
+        (laila.forget if value is None else laila.memorize)(entry, pool=pool).wait()
+        pool["unrelated"] = 1
+    version = laila.remember("w/28", versioned=True, pool=pool).result.version
+    laila.memorize(constant(0, nickname="renamed", global_id=entry.global_id), pool=pool).wait()
+    later.append(("w/29", None))
+    seen = changes(itertools.chain([first], watched))
+    assert (dict(seen[:1100]), seen[1100:]) == (existing, later)
+    assert changes(api.watch(prefix="w/", after=version, timeout=0)) == later[-2:]
+    assert changes(api.watch(prefix="w/", after=first.version, timeout=0)) == seen
+
+
 def test_a_watch_whose_history_is_gone_says_so(cluster: Cluster, pool: ReplicatedPool) -> None:
-    def is_compacted(api: MemoryApi) -> bool:
+    def is_compacted(api: MemoryApi, **what: str) -> bool:
         try:
-            assert next(api.watch("k", after=first, timeout=0)).data == "second"
+            assert next(api.watch(**what, after=first, timeout=0)).data == "second"
         except HistoryCompacted:
             return True
         return False
@@ -185,7 +226,8 @@ def test_a_watch_whose_history_is_gone_says_so(cluster: Cluster, pool: Replicate
     pool["k"], pool["k"] = "second", "third"
     pool.admin.recover()  # it skips more revisions than the history has
     for way in ("direct", "node"):
-        wait_until(partial(is_compacted, through(cluster, way)))
+        wait_until(partial(is_compacted, through(cluster, way), key="k"))
+        assert is_compacted(through(cluster, way), prefix="k")
 
 
 def test_idle_waits_send_no_requests(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -196,8 +238,9 @@ def test_idle_waits_send_no_requests(cluster: Cluster, monkeypatch: pytest.Monke
     api, other, sent, submit = through(cluster, "direct"), cluster.peer(cluster.members[0]), [], remote.Call
     monkeypatch.setattr(remote, "Call", record)
     names = [f"k{number}" for number in range(20)]
-    with ThreadPoolExecutor(len(names)) as threads:
+    with ThreadPoolExecutor(len(names) + 1) as threads:
         waits = [threads.submit(api.wait_for, name, timeout=60) for name in names]
+        watch = threads.submit(next, api.watch(prefix="k", timeout=60))
 
         def reads_during_other_writes() -> int:
             sent.clear()
@@ -211,6 +254,7 @@ def test_idle_waits_send_no_requests(cluster: Cluster, monkeypatch: pytest.Monke
         finally:
             other.memorize([constant(name, nickname=name) for name in names]).wait()
         assert [wait.result().data for wait in waits] == names
+        assert watch.result(10).data in names
 
 
 @pytest.mark.parametrize("polls", [128, 0], ids=["at the leader", "on the feed"])
