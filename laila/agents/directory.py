@@ -6,7 +6,8 @@ import contextlib
 import os
 import shlex
 import time
-from collections.abc import Iterator
+from collections.abc import Callable
+from functools import partial
 from operator import itemgetter
 from typing import Any
 
@@ -26,6 +27,7 @@ from laila.errors import (
     BadValue,
     DeadlineExceeded,
 )
+from laila.locks.callers import in_thread
 from laila.system.clock import SYSTEM, Clock
 from laila.system.closable import Closable
 from laila.system.keyring import Secret, cluster_keyring
@@ -35,6 +37,36 @@ from laila.tables.opening import Storage, directory_of, open_table, table_opener
 _FIRST_POLL = 0.002
 _POLL_FACTOR = 1.6
 _MAX_POLL = 0.25
+_MAX_WAIT = 5.0
+"""A task can be given up without a write to it, when the worker of its last attempt dies."""
+_MAX_WAITING_THREADS = 64
+"""A coroutine needs a thread to wait for a change. When this many do, the others poll."""
+
+_waiting_coroutines: set[_Pauses] = set()
+
+
+class _Pauses:
+    """The pauses of one `wait_result` between its looks at the task. Raises BadValue for a bad timeout."""
+
+    def __init__(self, timeout: float) -> None:
+        if not isinstance(timeout, int | float) or not timeout >= 0:
+            raise BadValue(f"a timeout must be a non-negative number of seconds, not {timeout!r}")
+        self._end = time.monotonic() + timeout
+        self._poll = _FIRST_POLL
+
+    def are_over(self) -> bool:
+        return time.monotonic() >= self._end
+
+    def next_poll(self) -> float:
+        pause = self._poll
+        self._poll = min(pause * _POLL_FACTOR, _MAX_POLL)
+        return self._within_timeout(pause)
+
+    def next_wait(self) -> float:
+        return self._within_timeout(_MAX_WAIT)
+
+    def _within_timeout(self, seconds: float) -> float:
+        return max(0.0, min(seconds, self._end - time.monotonic()))
 
 
 class AgentDirectory(Closable):
@@ -175,7 +207,9 @@ class AgentDirectory(Closable):
         return stored.describe() | {"registered": agent is not None and agent.signed.signer == stored.signer}
 
     def wait_result(self, task_id: str, timeout: float | None = None) -> dict[str, Any]:
-        """Wait until a task has a result, and return it as `get_result` does. Polls at least every 0.25 seconds.
+        """Wait until a task has a result, and return it as `get_result` does.
+
+        In a pool, the write of the result wakes the caller. A volume is polled at least every 0.25 seconds.
 
         Args:
             task_id: The task to wait for.
@@ -185,34 +219,48 @@ class AgentDirectory(Closable):
             DeadlineExceeded: No result appeared in time, or the task has been given up. The errors of `get_result`
                 are raised too; if the task can run again, only when the time is up.
         """
-        delays = self._poll_delays(timeout)
-        while (result := self._poll_result(task_id)) is None:
-            if (delay := next(delays, None)) is None:
+        pauses = self._pauses(timeout)
+        while True:
+            result, wait = self._look_for_result(task_id)
+            if result is not None:
+                return result
+            if pauses.are_over():
                 raise self._no_result(task_id, timeout)
-            time.sleep(delay)
-        return result
+            if wait is None:
+                time.sleep(pauses.next_poll())
+            else:
+                wait(pauses.next_wait())
 
     async def wait_result_async(self, task_id: str, timeout: float | None = None) -> dict[str, Any]:
         """`wait_result` for coroutines. It reads in a thread, so a slow volume does not block the event loop."""
         import asyncio  # importing it costs more than this module, and only this method needs it
 
-        delays = self._poll_delays(timeout)
-        while (result := await asyncio.to_thread(self._poll_result, task_id)) is None:
-            if (delay := next(delays, None)) is None:
+        pauses = self._pauses(timeout)
+        while True:
+            result, wait = await asyncio.to_thread(self._look_for_result, task_id)
+            if result is not None:
+                return result
+            if pauses.are_over():
                 raise await asyncio.to_thread(self._no_result, task_id, timeout)
-            await asyncio.sleep(delay)
-        return result
+            if wait is None or len(_waiting_coroutines) >= _MAX_WAITING_THREADS:
+                await asyncio.sleep(pauses.next_poll())
+                continue
+            _waiting_coroutines.add(pauses)
+            try:
+                await in_thread(partial(wait, pauses.next_wait()))
+            finally:
+                _waiting_coroutines.discard(pauses)
 
-    def _poll_delays(self, timeout: float | None) -> Iterator[float]:
-        """Yield the seconds to sleep between polls, until the time is up. Raises BadValue for a bad timeout."""
-        timeout = self.timeout if timeout is None else timeout
-        if not isinstance(timeout, int | float) or not timeout >= 0:
-            raise BadValue(f"a timeout must be a non-negative number of seconds, not {timeout!r}")
-        end = time.monotonic() + timeout
-        pause = _FIRST_POLL
-        while (remaining := end - time.monotonic()) > 0:
-            yield min(pause, remaining)
-            pause = min(pause * _POLL_FACTOR, _MAX_POLL)
+    def _pauses(self, timeout: float | None) -> _Pauses:
+        return _Pauses(self.timeout if timeout is None else timeout)
+
+    def _look_for_result(
+        self, task_id: str
+    ) -> tuple[dict[str, Any] | None, Callable[[float], object] | None]:
+        """Return a task's result if it has one, and the function that waits for its next change, if one can."""
+        self._require_open()
+        wait = self._storage.logs.next_change(check_name("task", task_id))
+        return self._poll_result(task_id), wait
 
     def _no_result(self, task_id: str, timeout: float | None) -> ArtifactError | DeadlineExceeded:
         try:

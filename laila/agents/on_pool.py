@@ -91,6 +91,7 @@ class PoolStorage(AgentStorage):
         return None
 
     def close(self, last_writes: Callable[[], None]) -> None:
+        self._table.end_waits()  # a signal handler may have interrupted one
         between_calls(last_writes)
         between_calls(self._table.close)
 
@@ -231,6 +232,9 @@ class _TaskRows(TaskLogs):
             for task_id, status_byte in zip(task_ids, status_bytes, strict=True)
             if status_byte is not None
         }
+
+    def next_change(self, task_id: str) -> Callable[[float], object]:
+        return self._table.next_change(f"{TASKS}/{task_id}")
 
     def was_taken(self, task_id: str) -> bool:
         taken = task_id in self._taken

@@ -22,7 +22,7 @@ import itertools
 import os
 import zlib
 from abc import ABC, abstractmethod
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -84,6 +84,10 @@ class TaskLogs(ABC):
 
     def expected(self, task_id: str) -> list[Record] | None:
         """Return a guess at a task's log that saves a read before an append. Each guess is returned once."""
+        return None
+
+    def next_change(self, task_id: str) -> Callable[[float], object] | None:
+        """Return a function that waits some seconds for a task's log to change, or None if it must be polled."""
         return None
 
     def was_taken(self, task_id: str) -> bool:

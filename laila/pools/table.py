@@ -165,6 +165,13 @@ class Table(Closable):
         """Return the status byte of each row, or 0 if its summary is empty. Many rows need only a few requests."""
         return [row and _status_byte(row.summary) for row in self.get(keys, values=False)]
 
+    def next_change(self, key: str) -> Callable[[float], bool]:
+        """Return a function that waits like `wait`, for the given seconds, until a row is no longer as it is now.
+
+        Call this first, then look at the row, and then wait.
+        """
+        return partial(self.wait, key, self.versions([key])[0])
+
     def versions(self, keys: Sequence[str]) -> list[str | None]:
         """Return the version of each row."""
         return [row.version if row else None for row in self.get(keys, values=False)]

@@ -25,6 +25,7 @@ MAX_OUTAGE = 30.0
 """Seconds for which calls are repeated. Once an outage has lasted longer, each call is tried only once."""
 _FIRST_PAUSE = 0.01
 _MAX_PAUSE = 1.0
+_PAUSE_AFTER_WAIT = 0.25
 _LASTING = ("EACCES", "EDQUOT", "EFBIG", "EINVAL", "ENOENT", "ENOSPC", "ENOTSUP")
 
 
@@ -112,13 +113,17 @@ class RetryingTable(Table):
         return self._repeat(partial(self._table.status_bytes, [key]), doubts) == [None]
 
     def wait(self, key: str, version: str | None, timeout: float) -> bool:
+        deadline = time.monotonic() + timeout
         try:
             return self._once(partial(self._table.wait, key, version, timeout))
         except LailaError as error:
             if not (self._closed or is_transient(error)):
                 raise
-        # The time that was spent waiting is no part of the outage.
-        return self._repeat(partial(self._table.wait, key, version, 0.0))
+        # A read outlasts an outage, or raises its error. If a node only has no room for the wait, the caller polls.
+        if self.versions([key]) != [version]:
+            return True
+        time.sleep(max(0.0, min(_PAUSE_AFTER_WAIT, deadline - time.monotonic())))
+        return False
 
     def submit_lock_calls(self, calls: Sequence[LockCall], reply: Reply) -> Submission:
         return self._once(partial(self._table.submit_lock_calls, calls, reply))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import shutil
 import threading
@@ -18,6 +19,7 @@ import pytest
 
 import laila
 from laila import DistributedAgent, SharedArtifactStore
+from laila.agents import directory
 from laila.errors import (
     AlreadyPublished,
     ArtifactCorrupt,
@@ -380,6 +382,37 @@ def test_a_signal_handler_may_close_an_agent_during_a_request(
         assert not worker.claim_task("second")
     assert [task["failures"] for task in other.tasks()] == [[], []]
     assert (other.claim_task("first"), other.claim_task("second")) == (True, True)
+
+
+def test_a_watch_and_the_wait_for_a_result_do_not_poll(users: Users, monkeypatch: pytest.MonkeyPatch) -> None:
+    def get(table: PoolTable, keys: list[str], **options: Any) -> Any:
+        reads.update(keys)
+        return real_get(table, keys, **options)
+
+    def waiters() -> int:
+        return sum(map(len, list(users.storage.changes.by_key.values())))
+
+    reads = Counter[str]()
+    real_get = PoolTable.get
+    monkeypatch.setattr(PoolTable, "get", get)
+    monkeypatch.setattr(directory, "_MAX_WAIT", 3600.0)
+    store, reader, worker = users.store(), users.agent("reader"), users.agent("worker").start_heartbeat()
+    with ThreadPoolExecutor(4) as threads, store, reader:  # closing them ends the waits
+        plan = threads.submit(next, store.watch("plan"))
+        results = [
+            threads.submit(reader.wait_result, "task", 3600),
+            threads.submit(asyncio.run, reader.wait_result_async("task", 3600)),
+        ]
+        never = threads.submit(reader.wait_result, "never", 3600)
+        wait_until(lambda: waiters() == 4)
+        reads.clear()
+        time.sleep(0.3)  # a fault could only add reads
+        assert (reads["artifacts/plan"], reads["tasks/task"]) == (0, 0)
+        store.save("plan", artifact_with("one"))
+        worker.publish_result("task", {"done": True})
+        assert plan.result(60).texts == ["one"]
+        assert [result.result(60)["result"] for result in results] == [{"done": True}] * 2
+    assert isinstance(never.exception(), Closed)
 
 
 def test_a_task_takes_two_requests(users: Users, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -9,7 +9,8 @@ from pathlib import Path
 import pytest
 
 import laila
-from laila.errors import AccessDenied, BadConfig, BadValue, StorageError, UnknownPool
+from laila.errors import AccessDenied, BadConfig, BadValue, Busy, StorageError, UnknownPool
+from laila.peering.verbs.long_poll import LongPolls
 from laila.peering.verbs.table_operations import TABLE_SERVICE
 from laila.pools import MemoryPool, SqlitePool
 from laila.pools.backends.s3 import S3Backend
@@ -86,6 +87,16 @@ def test_a_waiter_is_told_of_the_changes_of_another_user(kind: str, tmp_path: Pa
                 else:
                     version = writer.put("tasks/a", None)
                 assert waiting.result(60)
+
+
+def test_a_wait_that_a_node_has_no_room_for_becomes_a_read(monkeypatch: pytest.MonkeyPatch) -> None:
+    def refuse(*arguments: object) -> None:
+        raise Busy("too many calls are waiting")
+
+    with serving(MemoryPool()) as (address, _), open_table(address, SECRET) as table:
+        monkeypatch.setattr(LongPolls, "add", refuse)
+        assert not table.wait("tasks/a", None, 0.01)
+        assert table.wait("tasks/a", "another version", 60)
 
 
 def test_a_wait_goes_on_at_another_node() -> None:

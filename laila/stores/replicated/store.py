@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import threading
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -18,7 +17,6 @@ from laila.errors import (
     LailaError,
     QuorumLost,
 )
-from laila.pools.subscriptions import Subscriptions
 from laila.replication.addresses import Location, Replicas, address_of, is_node, listed_replicas
 from laila.replication.admin import Admin
 from laila.replication.client import Client
@@ -99,7 +97,6 @@ class ReplicatedStore(Store):
         table = table_of(whole_table, self._application)
         self._keys = rows.store_keys(table, identity, trust, secret)
         self._client = ForkSafeClient(replicas, self._keys.secret, policy, timeout)
-        self._subscriptions = Subscriptions()
         self._labels = {address_of(location): os.fspath(location) for location in listed}
         directories = [Path(address) for address in self._labels if not is_node(address)]
         self._engine = TableStore(table, self._keys, self._client().timeout, directories=directories)
@@ -144,7 +141,7 @@ class ReplicatedStore(Store):
         """Release all resources. Idempotent. Loaded artifacts remain usable."""
         self._engine.close()
         self._client.close()
-        self._subscriptions.close()
+        self._engine.table.end_waits()
 
     def __repr__(self) -> str:
         state = " closed" if self._client.closed else ""
@@ -178,25 +175,24 @@ class ReplicatedStore(Store):
         return verdict | {"digest": summary.digest, "lag": lag, "error": error or behind}
 
     def _watch(self, name: str, timeout: float) -> Iterator[Artifact]:
+        """Take each version from the history, and wait for the row to change when there is none."""
         key = self._replica_key(name)
-        followed = key[1:].decode()
-        written = threading.Event()
         after = None
+        row_version = None
         deadline = time.monotonic() + timeout
-        self._subscriptions.add(followed, written.set, lambda names: self._client().follow(key[:1], names))
-        try:
-            while True:
-                written.clear()
-                change = None
+        while True:
+            change = None
+            with contextlib.suppress(QuorumLost):
+                revision, change = self._client().next_change([key], after, rows.allocate)
+                after = revision if change is None else change.revision
+            if change is None:
+                if (left := deadline - time.monotonic()) <= 0:
+                    return
                 with contextlib.suppress(QuorumLost):
-                    revision, change = self._client().next_change([key], after, rows.allocate)
-                    after = revision if change is None else change.revision
-                if change is not None and change.row is not None:
-                    yield self._engine.verified(name_of(change.row), change.row.value or b"")
-                    deadline = time.monotonic() + timeout
-                elif change is None:
-                    if (left := deadline - time.monotonic()) <= 0:
-                        return
-                    written.wait(min(left, self._client().timeout))
-        finally:
-            self._subscriptions.remove(followed, written.set)
+                    self._engine.table.wait(key_of(name), row_version, min(left, self._client().timeout))
+            elif change.row is None:
+                row_version = None
+            else:
+                row_version = str(change.revision)
+                yield self._engine.verified(name_of(change.row), change.row.value or b"")
+                deadline = time.monotonic() + timeout

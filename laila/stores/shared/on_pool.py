@@ -19,7 +19,7 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 from laila.artifacts import Artifact, Version
@@ -79,6 +79,9 @@ class OnPool:
 
     def digest(self, name: str) -> str:
         return VersionSummary.parse(name, self._versions.row(name, values=False).summary).digest
+
+    def next_change(self, name: str) -> Callable[[float], bool]:
+        return self._table.next_change(rows.key_of(name))
 
     def edit(self, name: str, *, create: bool) -> contextlib.AbstractContextManager[Artifact]:
         return self._versions.edit(name, create=create)

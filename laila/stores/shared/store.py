@@ -229,17 +229,21 @@ class SharedArtifactStore(Store):
         deadline = time.monotonic() + timeout
         while True:
             self._check(name)
+            # A table tells of a change. A volume does not, if the writer is on another machine.
+            wait = None if isinstance(self._engine, OnVolume) else self._engine.next_change(name)
             artifact = self._load_unless(name, yielded)
             if artifact is not None:
                 yielded = artifact.digest
                 yield artifact
                 pause = _FIRST_POLL
                 deadline = time.monotonic() + timeout
-            elif (left := deadline - time.monotonic()) > 0:
+            elif (left := deadline - time.monotonic()) <= 0:
+                return
+            elif wait is not None:
+                wait(left)
+            else:
                 time.sleep(min(pause, left))
                 pause = min(2 * pause, _MAX_POLL)
-            else:
-                return
 
     def _load_unless(self, name: str, digest: str | None) -> Artifact | None:
         """Return the latest version, or None if there is none or it has this digest."""
