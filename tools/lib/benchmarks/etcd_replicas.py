@@ -106,6 +106,16 @@ class Etcd(ReplicaContender):
 
         return hold
 
+    def watch(self, prefix: str, existing: int) -> Iterator[object]:
+        def requests() -> Iterator[bytes]:
+            yield field(FIRST, field(FIRST, prefix.encode()) + field(SECOND, prefix.encode() + b"\xff"))
+            threading.Event().wait()
+
+        channel = self._channel((self.leader() + 1) % SERVERS)
+        changes: Iterator[object] = channel.stream_stream("/etcdserverpb.Watch/Watch")(requests())
+        next(changes)  # it confirms the watch
+        return changes
+
     def put_without(self, lost: int) -> Callable[[str, bytes], None]:
         import grpc
 

@@ -7,7 +7,7 @@ import os
 import sys
 import time
 import urllib.request
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from typing import Any
 
@@ -73,6 +73,15 @@ class Laila(ReplicaContender):
             f"laila://{nodes}/cluster", secret=self.place.secret, ttl=LOCK_TTL, timeout=START_TIMEOUT
         )
         return service.lock(name, timeout=None).hold
+
+    def watch(self, prefix: str, existing: int) -> Iterator[object]:
+        policy = laila.Policy()
+        follower = ((self.leader() or 0) + 1) % SERVERS
+        node = policy.add_peer(f"127.0.0.1:{self.place.port(follower)}", self.place.secret)
+        changes = policy.watch(prefix=prefix, pool="cluster", policy=node)
+        for _ in range(existing):
+            next(changes)
+        return changes
 
     def leader(self) -> int | None:
         return next((number for number in range(SERVERS) if self.replica(number).get("leader")), None)

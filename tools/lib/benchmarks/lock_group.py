@@ -1,7 +1,7 @@
 """Locks between processes: laila.locks on files compared with plain flock, and on three nodes compared with etcd.
 
-`handover` and `standby` run on the nodes and on etcd (node_lock_works.py). On files, four processes contend for one
-lock; each holds it, then pauses for the same time. Throughput is the total number of
+`handover`, `standby` and `watcher` run on the nodes and on etcd (node_lock_works.py). On files, four processes contend
+for one lock; each holds it, then pauses for the same time. Throughput is the total number of
 cycles per second. Fairness is Jain's index of the cycles per process: 1 if all are equal, 1/4 if one process got all.
 """
 
@@ -63,6 +63,13 @@ TABLES: dict[str, tuple[Table, ...]] = {
     "standby": (
         Table("ten standbys, above idle servers", (("standby.cpu", "% of a core", ".2f"),), ratios=False),
     ),
+    "watcher": (
+        Table(
+            "a watcher of 1,000 idle entries, above idle servers",
+            (("watcher.cpu", "% of a core", ".2f"),),
+            ratios=False,
+        ),
+    ),
 }
 
 BARS: tuple[Bar, ...] = (
@@ -75,6 +82,7 @@ BARS: tuple[Bar, ...] = (
     Bar("handover.growth", 3, at_most=True),
     Bar("handover.passed", 7, at_most=True),
     Bar("standby.cpu", 1, at_most=True),
+    Bar("watcher.cpu", 1, at_most=True),
 )
 
 

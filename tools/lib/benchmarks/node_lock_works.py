@@ -2,6 +2,7 @@
 
 - `handover`: 2, 8 and 32 processes ask for the lock again as soon as they have released it, and hold it for 5 ms.
 - `standby`: one process holds the lock, and ten wait for it.
+- `watcher`: one process watches a prefix through a follower, and none of its 1,000 entries changes.
 """
 
 from __future__ import annotations
@@ -9,12 +10,16 @@ from __future__ import annotations
 import bisect
 import contextlib
 import itertools
+import os
+import threading
 import time
 from collections.abc import Callable, Iterator
+from queue import Empty, SimpleQueue
 from typing import NamedTuple
 
 from .processes import Child, ChildFailed
 from .replica_cluster import TIMEOUT, Cluster, cores_used, processor_time
+from .replica_contender import SIZE
 from .works import Numbers
 
 
@@ -84,4 +89,28 @@ def standby(cluster: Cluster) -> Numbers:
     return {"standby.cpu": 100 * (cores - idle_cores)}
 
 
-WORKS: dict[str, Callable[[Cluster], Numbers]] = {"handover": handover, "standby": standby}
+def watcher(cluster: Cluster) -> Numbers:
+    contender = cluster.client
+    for number in range(cluster.sizes.watched):
+        contender.put(f"watched/{number}", bytes(SIZE))
+    cluster.await_quiet()
+    time.sleep(cluster.sizes.settle)
+    pids = [*cluster.pids.values(), os.getpid()]
+    idle_cores = cores_used(pids, cluster.sizes.watching)
+    changes = contender.watch("watched/", cluster.sizes.watched)
+    heard = SimpleQueue[object]()
+    threading.Thread(target=lambda: heard.put(next(changes)), daemon=True).start()
+    cores = cores_used(pids, cluster.sizes.watching)
+    contender.put("watched/new", bytes(SIZE))
+    try:
+        heard.get(timeout=TIMEOUT)
+    except Empty:
+        raise ChildFailed("the watcher has not heard of a new entry") from None
+    return {"watcher.cpu": 100 * (cores - idle_cores)}
+
+
+WORKS: dict[str, Callable[[Cluster], Numbers]] = {
+    "handover": handover,
+    "standby": standby,
+    "watcher": watcher,
+}

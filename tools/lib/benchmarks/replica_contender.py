@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 import os
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from pathlib import Path
@@ -20,7 +20,7 @@ SERVERS = 3
 SIZE = 1024  # bytes per value
 LISTED = 11  # names that a listing finds
 LOCK_TTL = 10  # seconds
-LOCK_WORKS = ("handover", "standby")  # of the group `locks`
+LOCK_WORKS = ("handover", "standby", "watcher")  # of the group `locks`
 RATES = ("newkeys", "onekey", "counter", "reads", "sequential", "concurrent")
 SHARED_WORKS = (*RATES, "idle", "failover", "catchup")
 ON_REQUEST = ("capacity", "verbs", "signed")
@@ -50,6 +50,8 @@ class Sizes:
     crowd: int = 32  # processes that wait for one lock
     standbys: int = 10
     standing_by: float = 10.0  # seconds; a multiple of the interval between two renewals
+    watched: int = 1000  # entries
+    watching: float = 20.0  # seconds; a multiple of the time for which a node holds a long poll
     settle: float = 4.0  # seconds for a node's checkpoint, before its memory and disk are measured
 
 
@@ -122,6 +124,10 @@ class ReplicaContender(ABC):
     @abstractmethod
     def lock(self, name: str) -> Callable[[], AbstractContextManager[object]]:
         """Return a function whose result holds an exclusive lock, on a lease of `LOCK_TTL`, during a `with` block."""
+
+    @abstractmethod
+    def watch(self, prefix: str, existing: int) -> Iterator[object]:
+        """Connect anew, and return the later changes of the `existing` names that have this prefix."""
 
     def put_without(self, lost: int) -> Callable[[str, bytes], None]:
         """Return a `put` that succeeds as soon as possible after this server is killed."""
