@@ -154,6 +154,38 @@ def test_eight_workers_finish_although_one_is_killed_and_one_is_stopped(
     assert "stopped before all tasks had a result" in output
 
 
+def test_one_scheduler_runs_although_it_is_cut_off_and_its_successor_is_killed(operator: Operator) -> None:
+    prepare_workers(operator, "replicated")
+    operator.run("export LAILA_LOCKS='laila://node1:7400,node2:7400,node3:7400/cluster?ttl=5'")
+    operator.follow("Run a scheduler with a standby")
+    copies = [f"{operator.name}-scheduler-{number}" for number in (1, 2)]
+
+    def log() -> list[tuple[str, str, str]]:
+        """Return the time, the container and the text of each line, in order of time."""
+        lines = []
+        for copy in copies:
+            for line in operator.run(f"docker logs --timestamps {copy} 2>&1").splitlines():
+                moment, _, text = line.partition(" ")
+                lines.append((moment, copy, text))
+        return sorted(lines)
+
+    def ticks() -> list[tuple[int, str]]:
+        return [(int(text.split()[-1]), copy) for _, copy, text in log() if text.startswith("tick")]
+
+    wait_until(ticks, "the first tick", timeout=120)
+    first = ticks()[0][1]
+    (second,) = set(copies) - {first}
+    operator.run(f"docker network disconnect {operator.name}_peers {first}")
+    wait_until(lambda: ticks()[-1][1] == second, "the standby's tick")
+    operator.run(f"docker network connect {operator.name}_peers {first} && docker kill {second}")
+    wait_until(lambda: ticks()[-1][1] == first, "a tick of the restarted copy")
+
+    assert ticks() == sorted(ticks()), "a copy ticked after its successor had started"
+    stopped = min(moment for moment, copy, text in log() if copy == first and "was stopped" in text)
+    assert stopped < min(moment for moment, copy, text in log() if copy == second and text.startswith("tick"))
+    assert f"with token {ticks()[-1][0]}" in operator.follow("Run a scheduler with a standby", 1)
+
+
 @pytest.mark.thorough(but=["replicated"])
 @pytest.mark.parametrize("file", ["replicated", "shared-volume", "stateless"])
 def test_a_copy_of_app_publishes_its_port_and_builds_nothing(operator: Operator, file: str) -> None:
