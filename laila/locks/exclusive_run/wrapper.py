@@ -19,7 +19,7 @@ import time
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
-from laila.errors import LockLost, LockTimeout, LockUnavailable
+from laila.errors import LailaError, LockLost, LockTimeout, LockUnavailable
 from laila.locks.base import Deadline, Hold, Lock
 from laila.locks.exclusive_run import guard
 from laila.locks.exclusive_run.guard import KEYBOARD_SIGNALS, POLL_INTERVAL, Job, Outcome, send_message
@@ -78,7 +78,8 @@ class Wrapper:
         Raises:
             LockTimeout: Another copy held the lock for the whole `timeout`.
             LockLost: The command was stopped, because the lock was lost or could not be renewed.
-            LockUnavailable: The service refused the first request, or was still unavailable at the timeout.
+            LockUnavailable: The service was still unavailable at the timeout.
+            LailaError: The service refused the first request, as with LockRefused or AccessDenied.
             BadValue: `timeout` or `grace` is out of range.
         """
         if grace is None and lock.service.ttl == math.inf:
@@ -168,10 +169,8 @@ class Standby:
                     is_outage_reported = False
                     hold = self._wait()
                 self._require_time_to_run(hold)
-            except LockUnavailable as error:
-                # A password that has worked before is no mistake of the user's: the server is still recovering.
-                is_misconfigured = not error.retryable and not self._service_has_answered
-                if is_misconfigured or self._deadline.expired or self._lock.service.closed:
+            except LailaError as error:
+                if not self._is_outage(error) or self._deadline.expired or self._lock.service.closed:
                     raise
                 if not is_outage_reported:
                     self._notify(f"waiting for the lock service: {error}")
@@ -182,6 +181,10 @@ class Standby:
                 if self._has_waited:
                     self._notify(f"acquired lock {self._lock.name!r} with token {hold.token}")
                 return hold
+
+    def _is_outage(self, error: LailaError) -> bool:
+        # Once the settings have worked, even a refusal is more likely to come from a server that is recovering.
+        return error.retryable or self._service_has_answered
 
     def _try(self) -> Hold | None:
         try:
