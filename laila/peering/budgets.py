@@ -17,7 +17,7 @@ from laila.peering.transport.multiplexer import Multiplexer
 from laila.peering.verbs.keyed_executor import Postponed, leave_workers, may_wait
 from laila.peering.wire.frames import MAX_INLINE
 from laila.system.activity import checkpoint
-from laila.system.buffers import MAP_FROM, Lease, counted, in_memory
+from laila.system.buffers import MAP_FROM, MemoryReservation, counted, in_memory
 
 T = TypeVar("T")
 
@@ -104,8 +104,8 @@ class AnswerBudget:
         self._limits = limits
         self.memory = MemoryBudget(max(limits.body_budget, limits.max_body))
 
-    def read(self, link: Multiplexer, pool: str, work: Callable[[], T]) -> tuple[T, Lease | None]:
-        """Return the result of `work`, and a lease on what it has read. Keep that until the answer has been sent.
+    def read(self, link: Multiplexer, pool: str, work: Callable[[], T]) -> tuple[T, MemoryReservation | None]:
+        """Return the result of `work`, and a reservation of what it has read. Keep that until the answer has been sent.
 
         Raises LimitExceeded or Busy. If it would have to wait in a worker, it raises Postponed: a peer that does not
         take its answers must not block the calls of others.
@@ -129,7 +129,7 @@ class _Read:
         self._claim: Claim | None = None
         self._ended = False
 
-    def run(self, work: Callable[[], T]) -> tuple[T, Lease | None]:
+    def run(self, work: Callable[[], T]) -> tuple[T, MemoryReservation | None]:
         kept = 0
         try:
             result = self._repeat(work)
@@ -140,8 +140,8 @@ class _Read:
             if self._claim is not None:
                 self._memory.resize(self._claim, kept)
         if self._claim is not None:
-            return result, self._link.lease(self._claim)
-        return result, Lease(unclaimed=kept)
+            return result, self._link.reservation_of(self._claim)
+        return result, MemoryReservation(unclaimed=kept)
 
     def _repeat(self, work: Callable[[], T]) -> T:
         while True:

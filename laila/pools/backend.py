@@ -261,7 +261,7 @@ class GroupCommitting(ABC):
 
     @abstractmethod
     def write_group(self, items: Sequence[tuple[str, Encoded]]) -> set[str]:
-        """Store records, and return the keys of those that were stored; see `Pool.put_group`."""
+        """Store records, and return the keys of those that were stored; see `Pool._put_group`."""
 
 
 class BatchRemoving(ABC):

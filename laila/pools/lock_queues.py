@@ -70,7 +70,7 @@ _decode = msgspec.msgpack.Decoder(LockQueue).decode
 _random = random.SystemRandom()
 
 
-class _Table(Protocol):
+class _QueueStorage(Protocol):
     """What is needed of the `DirectTable` that owns the queues."""
 
     location: str
@@ -191,7 +191,7 @@ class _Lock:
 class LockQueues:
     """The locks in a table. Thread-safe. Its threads run only while there are calls."""
 
-    def __init__(self, table: _Table) -> None:
+    def __init__(self, table: _QueueStorage) -> None:
         self.table_id = ""
         self._table = table
         self.leave_to_parent()

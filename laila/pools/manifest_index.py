@@ -1,31 +1,42 @@
 """Stores and removes entries without breaking the manifests that refer to them.
 
-A manifest names each entry by its id and the digest of its record (`Entry.content_reference`). A pool has these records
-for manifests; `keys` lists none of them:
+Manifests share entries. Suppose that a training run saves two checkpoints:
 
-    ID@manifest_copy=DIGEST     an entry whose id may get other content, such as a variable; shared by all manifests
-    ID@manifest_version=N       the digest of a version that a manifest names only by its number
-    ID@manifest_id              keeps an entry from expiring that a manifest names only by its id
-    ID@manifest_members=TOKEN   what one `memorize` of the manifest ID holds: none of it is removed with another one
-    ID@manifest_members         the key of that list for the current blueprint
-    ID@manifest_inner=DIGEST    what a manifest holds that is inside others, which outlast its own list
+    first = Manifest({"data": data, "weights": weights_1})
+    second = Manifest({"data": data, "weights": weights_2})
+
+Forgetting `first` must remove `weights_1`, but keep `data`. So with each manifest, a pool stores a *list* of what it
+holds. `remove` reads all lists, and deletes only what no other list has. A counter for each entry would spare that
+reading. But it would need a compare-and-swap for each entry of a data set, and a crash would leave it wrong for ever.
+
+**A manifest owns content, not ids.** It names each entry by its id and the digest of its record
+(`Entry.content_reference`). If the weights are a variable, a resumed run may store other content under the same id.
+Refusing that would stop every resumed run, and cost each plain `memorize` a lookup. So a manifest keeps a *copy* of an
+entry whose id may get other content. For any other entry, its list has a *claim*: `ID@manifest_digest=DIGEST`. An entry
+is removed with its claim only if it still has that digest, and with its copy only if it is still the same record. A
+list has a plain key only for a leaf that was given as a plain id.
+
+**What a program has memorized on its own stays.** If it calls `memorize(data)` after saving `first`, forgetting the
+manifests leaves `data`, as the record's `Origin` shows. A manifest that is replaced takes its unnamed entries along,
+since nothing else leads to them, but not one that was ever memorized on its own. A plain `memorize` takes no lock, so
+an entry is judged by one record, and removed only if it still has that record.
+
+**Storing and removing may overlap.** One program could forget `first` and find no other list with `data`, just as
+another one stores `second`. To prevent that, `store` writes its list first, then waits for a removal that is running,
+and only then writes the entries. A removal takes the lock before it reads the lists. So it either sees the new list, or
+has ended before the entries are written.
+
+A pool has these records for manifests; `keys` lists none of them:
+
+    ID@manifest_members=TOKEN   the list of one `memorize` of the manifest ID
+    ID@manifest_members         the *pointer* to the list of the manifest that is stored under ID now
+    ID@manifest_copy=DIGEST     a copy, which all manifests share
+    ID@manifest_version=N       a *pin*: the digest of a version that a manifest names only by its number
+    ID@manifest_id              a pin that keeps an entry from expiring, which a manifest names only by its id
+    ID@manifest_inner=DIGEST    the list of a manifest inside others, which may outlast it
     laila@manifest_lock         exists while a program removes the entries of a manifest from a shared pool
 
-A manifest owns content, not ids. A list has the key of each copy, and a *claim*, `ID@manifest_digest=DIGEST`, for each
-entry that is stored only under its id. An entry goes with its claim only if it still has that digest, and with its copy
-only if it is still the same record. A list has a plain key only for a leaf that was given as a plain id.
-
-An entry that was memorized on its own after the manifest stays, as its `Origin` shows. A manifest that is replaced
-takes its unnamed entries along, since nothing else leads to them, but not one that was ever memorized on its own.
-A plain `memorize` takes no lock, so an entry is judged by one record, and removed only if it still has that record.
-
-`store` writes its list, waits for a removal that is running, and only then writes the entries. A removal takes the lock
-before it reads the lists. So it either sees the new list, or has ended before the entries are written.
-
-Without the copies, a pool would have to refuse other content for an id that a manifest names. That would stop every
-resumed run, and cost each plain `memorize` a lookup. A pool has one list of keys for each manifest instead of a counter
-for each entry: a counter needs a compare-and-swap for each entry of a data set, and a crash leaves it permanently
-wrong.
+In this module, a manifest's own record is its *blueprint*, and an *item* is a key or a claim in a list.
 """
 
 from __future__ import annotations
@@ -116,7 +127,7 @@ _POLL = 0.02
 _BATCH = 200
 """Keys that are removed between two renewals of the lock."""
 
-_Goes = Callable[[str, Encoded], bool]
+_ShouldRemove = Callable[[str, Encoded], bool]
 """Whether to remove a key or a claim, given the record that is stored for it."""
 
 _mutexes: weakref.WeakKeyDictionary[Pool, threading.Lock] = weakref.WeakKeyDictionary()
@@ -181,10 +192,12 @@ def remove(pool: Pool, keys: Sequence[str], manifests: Mapping[str, list[str]], 
     Raises EntryNotFound for one that was replaced, unless `missing_ok`; Busy, Corrupt, and the errors of the pool.
     """
     pointers = _pointers(map(_key_of, keys))
+    # The manifests that the caller has named only by their ids, like any entry.
     by_id = set(compress(pointers.values(), pool.backend.find(list(pointers))))
     if not by_id and not manifests:
         return _delete_asked(pool, keys)
     with _locked(pool) as renew:
+        # First sort the lists: those of these very manifests, those of earlier ones under their ids, and the others.
         lists = _lists(pool)
         names = set(map(_name, manifests))
         own = {key for key in lists if _name(key) in names and not lists[key].isdisjoint(manifests)}
@@ -198,6 +211,8 @@ def remove(pool: Pool, keys: Sequence[str], manifests: Mapping[str, list[str]], 
         ending = by_id | (names - replaced)
         abandoned = {key for key in lists if _name(key) in ending} - own
         others = _Held(held for key, held in lists.items() if key not in own and key not in abandoned)
+
+        # Then collect what the first two kinds hold, and keep what the others hold too.
         leaves = {
             leaf for manifest, given in manifests.items() if _name(manifest) in ending for leaf in given
         }
@@ -209,13 +224,15 @@ def remove(pool: Pool, keys: Sequence[str], manifests: Mapping[str, list[str]], 
         items = saved | released
         items |= {item for key in abandoned for item in lists[key] if _is_internal(item)}
         items = {item for item in items if item not in others and _key_of(item) not in names}
-        goes = _forgotten_with(pool, names, lists.values())
+        should_remove = _forgotten_with(pool, names, lists.values())
+
+        # Only the leaves, the caller's keys and the blueprints count for the result.
         renew()
         with after_change(pool.backend):
             _delete_originals(pool, [item for item in items & saved if selects(item, COPY)], others, renew)
-            _delete_batches(pool, items - leaves - set(keys), goes, renew)
+            _delete_batches(pool, items - leaves - set(keys), should_remove, renew)
             asked = {key for key in keys if _key_of(key) not in by_id or key not in others}
-            count = _delete_batches(pool, (items & leaves) - asked, goes, renew)
+            count = _delete_batches(pool, (items & leaves) - asked, should_remove, renew)
             count += sum(_delete_asked(pool, batch) for batch in _batches(asked, renew))
             # The blueprints and their lists go last, so that a call that was interrupted can be repeated.
             for name, record in stored.items():
@@ -242,13 +259,13 @@ def _replaced(
     }
 
 
-def _forgotten_with(pool: Pool, names: Collection[str], lists: Iterable[Iterable[str]]) -> _Goes:
+def _forgotten_with(pool: Pool, names: Collection[str], lists: Iterable[Iterable[str]]) -> _ShouldRemove:
     """Return the test that spares the entries that were memorized on their own after these manifests."""
     saved = max(creation_times(pool.backend, list(names)).values(), default=MAX_TIME)
     # An inner manifest is kept by its own list instead, until it is forgotten.
     manifests = {_name(item) for held in lists for item in held if BLUEPRINT in item}
 
-    def goes(item: str, record: Encoded) -> bool:
+    def should_remove(item: str, record: Encoded) -> bool:
         if selects(item, DIGEST):
             return _name(item) in manifests or origin_of(record.head) is not Origin.DIRECT
         try:
@@ -256,7 +273,7 @@ def _forgotten_with(pool: Pool, names: Collection[str], lists: Iterable[Iterable
         except Corrupt:
             return True
 
-    return goes
+    return should_remove
 
 
 # -- storing --
@@ -293,6 +310,14 @@ def _refuse_other_content(pool: Pool, items: Mapping[str, Encoded]) -> None:
 def _store_manifests(
     pool: Pool, manifests: Mapping[str, list[str]], items: dict[str, Encoded], keys_of: dict[str, list[str]]
 ) -> None:
+    """Store manifests with their entries, and then release the ones that they replace.
+
+    Args:
+        pool: Where they are stored.
+        manifests: The leaves of each manifest, by its id.
+        items: The records to store, by key. They include the blueprints.
+        keys_of: The items that a list needs for each leaf whose record is given. The others must be stored already.
+    """
     others = list(
         dict.fromkeys(leaf for leaves in manifests.values() for leaf in leaves if leaf not in keys_of)
     )
@@ -319,6 +344,7 @@ def _store_manifests(
     replaced = _present_lists(pool, list(manifests))
     try:
         with before_change():
+            # The lists go first, so that no removal that begins from now on takes their entries.
             with _mutex(pool):
                 pool.put_many([(list_keys[name], list_record(sorted(keys))) for name, keys in held.items()])
             _await_unlocked(pool)
@@ -365,7 +391,7 @@ def _unnamed(items: Iterable[str]) -> set[str]:
 
 
 def _independent(pool: Pool, ids: Iterable[str]) -> set[str]:
-    """Return those of these unnamed entries that were memorized on their own, before or after a manifest."""
+    """Return the ids whose entries were memorized on their own, before or after a manifest."""
     return {key for key, origin in origins(pool.backend, ids).items() if origin is not Origin.MANIFEST}
 
 
@@ -441,7 +467,7 @@ def _hold_stored(stored_keys: Mapping[str, str | None]) -> dict[str, list[str]]:
 
 
 def _inner_lists(pool: Pool, stored_keys: Mapping[str, str | None]) -> dict[str, list[str]]:
-    """Return what those leaves hold that are stored manifests. One with a digest may have been replaced since."""
+    """Return the list of each leaf that is a stored manifest, also if that has been replaced since."""
     ids = {leaf: _name(key) for leaf, key in stored_keys.items() if key}
     current = {_name(key): items for key, items in _present_lists(pool, list(ids.values())).items()}
     recorded = _read_lists(pool, list(filter(None, map(inner_key, ids))))
@@ -577,16 +603,22 @@ def _batches(items: Iterable[str], renew: Callable[[], None]) -> Iterator[list[s
         yield ordered[start : start + _BATCH]
 
 
-def _delete_batches(pool: Pool, items: Iterable[str], goes: _Goes, renew: Callable[[], None]) -> int:
+def _delete_batches(
+    pool: Pool, items: Iterable[str], should_remove: _ShouldRemove, renew: Callable[[], None]
+) -> int:
     count = 0
     for batch in _batches(items, renew):
         with after_change(pool.backend, count):
-            count += _delete_entries(pool, {item for item in batch if not _is_internal(item)}, goes, renew)
+            count += _delete_entries(
+                pool, {item for item in batch if not _is_internal(item)}, should_remove, renew
+            )
             count += _delete(pool, list(filter(_is_internal, batch)))
     return count
 
 
-def _delete_entries(pool: Pool, items: set[str], goes: _Goes, renew: Callable[[], None]) -> int:
+def _delete_entries(
+    pool: Pool, items: set[str], should_remove: _ShouldRemove, renew: Callable[[], None]
+) -> int:
     """Remove the entries whose records pass the test and are still stored, and damaged ones."""
     unread = set(map(_key_of, items))
     count = 0
@@ -594,17 +626,17 @@ def _delete_entries(pool: Pool, items: set[str], goes: _Goes, renew: Callable[[]
     if isinstance(pool.backend, Transaction):
         peeked = dict(headers(pool.backend, items & unread))
         unread -= peeked.keys() - {_name(item) for item in items if selects(item, DIGEST)}
-        count = _delete(pool, [key for key, header in peeked.items() if goes(key, header)])
+        count = _delete(pool, [key for key, header in peeked.items() if should_remove(key, header)])
     for records in record_batches(pool.backend, sorted(unread)):
         unread -= records.keys()
         going = {
             key: record
             for key, record in records.items()
-            if any(item in items and goes(item, record) for item in (key, _claim(key, record)))
+            if any(item in items and should_remove(item, record) for item in (key, _claim(key, record)))
         }
         with after_change(pool.backend, count):
             # Histories go first, so that a call that was interrupted can be repeated.
-            _delete_batches(pool, pool.index.listed_keys(items & going.keys()), goes, renew)
+            _delete_batches(pool, pool.index.listed_keys(items & going.keys()), should_remove, renew)
             count += remove_unchanged(pool.backend, going) if going else 0
     with after_change(pool.backend, count):
         pool.index.discard(list(items))  # it keeps the versions that still exist

@@ -69,7 +69,7 @@ class Row(NamedTuple):
         label: A second name, by which rows can be listed. Rows may share one.
         summary: A few bytes that such a listing returns in place of the value.
         expires: The Unix time from which the row is removed, by the members' clocks.
-        keeper: A label. The row does not expire while any row has it.
+        anchor: A label. The row does not expire while any row has it.
     """
 
     key: bytes
@@ -79,7 +79,7 @@ class Row(NamedTuple):
     label: bytes | None = None
     summary: bytes | None = None
     expires: float | None = None
-    keeper: bytes | None = None
+    anchor: bytes | None = None
     value: bytes | None = None
 
 
@@ -110,7 +110,7 @@ class Put(Record, frozen=True, tag=3):
     label: Label | None = None
     summary: Label | None = None
     ttl: Seconds | None = None
-    keeper: Label | None = None
+    anchor: Label | None = None
     replace: bool = True
     expires: Seconds | None = None
 
@@ -154,7 +154,7 @@ class Commit(Record, frozen=True, tag=1):
 
 
 class Expire(Record, frozen=True, tag=2):
-    """Remove those of these rows that have expired at this Unix time, and that no keeper holds.
+    """Remove those of these rows that have expired at this Unix time, and that no anchor holds.
 
     The leader lists the keys, so that it knows how much disk their removal needs.
     """

@@ -428,7 +428,7 @@ class LocalTransport:
         deadline = time.monotonic() + timeouts.LONG_POLL
         while self._last_change <= revision and not self._closed and time.monotonic() < deadline:
             time.sleep(timeouts.TICK / 2)
-            # A follower may not know yet that a keeper holds an expired row.
+            # A follower may not know yet that an anchor holds an expired row.
             if any(one.raft.leader and one.machine.next_due <= time.time() for _, one in self._members()):
                 break
             with contextlib.suppress(OSError):

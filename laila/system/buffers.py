@@ -218,7 +218,7 @@ def readonly_view(buffer: Buffer) -> Buffer:
     return buffer if type(buffer) in (bytes, Extent) else memoryview(buffer).toreadonly()
 
 
-class Lease:
+class MemoryReservation:
     """Keeps memory counted in a budget for as long as this object is referred to.
 
     `unclaimed` is the size of memory that no budget has granted. It counts toward the backlog of its link instead.
@@ -229,7 +229,7 @@ class Lease:
     def __init__(self, unclaimed: int = 0) -> None:
         self.unclaimed = unclaimed
 
-    def until_freed(self, release: Callable[[], object]) -> Lease:
-        """Call `release` when the lease is freed, which may happen in any thread, and under any lock."""
+    def until_freed(self, release: Callable[[], object]) -> MemoryReservation:
+        """Call `release` when the reservation is freed, which may happen in any thread, and under any lock."""
         weakref.finalize(self, release).atexit = False
         return self

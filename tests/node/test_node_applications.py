@@ -9,7 +9,8 @@ import pytest
 
 import laila
 from laila import DistributedAgent, ReplicatedPool, ReplicatedStore, SharedArtifactStore
-from laila.errors import BadConfig
+from laila.errors import BadConfig, LailaError
+from laila.locks import connect
 from laila.replication.addresses import NodesAddress
 from tests.node.replicated_nodes import address_of, configure, run, start, text
 from tests.stores.machines import CombinedSite, command
@@ -56,6 +57,8 @@ def test_both_names_of_replicas_with_a_node_down(nodes: Nodes, monkeypatch: pyte
     with laila.Policy() as policy, laila.using(policy):
         with pytest.raises(BadConfig, match=f"as in {pool}/shop$"):
             SharedArtifactStore(f"{replicas}/shop")
+        with pytest.raises(LailaError, match=f"as in {pool}/shop"), connect(f"{replicas}/shop") as locks:
+            locks.lock("scheduler").try_acquire()
         for kind in (ReplicatedStore, ReplicatedPool):
             with pytest.raises(BadConfig, match=f"as in {replicas}$"):
                 kind(pool)
@@ -98,6 +101,9 @@ def test_applications_share_no_names_and_outlast_a_new_secret(tmp_path: Path) ->
             with site.machine(name):
                 work(address, name)
         with site.machine("operator"):
+            with connect(shop) as one, connect(shop) as same, connect(blog) as other, one.lock("scheduler"):
+                assert same.lock("scheduler").try_acquire() is None
+                other.lock("scheduler").try_acquire().release()
             assert command("agents", "--store", shop, "--remove", "finished") == 0
             assert site.renew("first", "second") == 0
         laila.activate_policy(site.enter_context(laila.Policy()))

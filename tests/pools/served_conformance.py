@@ -119,7 +119,7 @@ class ServedPoolConformance(SharedPoolConformance):
         large = record(bytes(2 * MIB))
         for key in "abc":
             pool.put(key, large)
-        link = mock.Mock(unsent_answers=list, lease=lambda claim: claim)
+        link = mock.Mock(unsent_answers=list, reservation_of=lambda claim: claim)
         for keys in ("a", "ab"):
             found, claim = budget.read(link, "pool", partial(pool.get_many, list(keys)))
             assert [content(one) for one in found] == [content(large)] * len(keys)

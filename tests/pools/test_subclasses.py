@@ -46,7 +46,7 @@ def test_single_records_pass_through_the_batch_methods(tmp_path: Path) -> None:
     with ReadOnly(tmp_path) as pool, MemoryPool() as origin:
         with pytest.raises(BadValue, match="read-only"):
             laila.memorize(laila.constant(1), pool=pool).wait()
-        assert not pool.put_group([("k", laila.constant(1).record)])
+        assert not pool._put_group([("k", laila.constant(1).record)])
         origin["k"], pool.upstream = 1, origin
         assert (pool["k"], reads) == (1, ["k"])
 

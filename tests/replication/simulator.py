@@ -56,7 +56,7 @@ def small_limits(chance: random.Random) -> Iterator[None]:
         (hedge, {"DELAY": choice((0.005, hedge.DELAY, 0.08))}),
         (retention, {"STALLED_BYTES": choice((0, 2000)), "MOVING_BYTES": 4000}),
         (table, {"CACHE_KIB": choice((8, 2000))}),
-        (table.Table, {"journal_size": lambda _: 0}),
+        (table.TableFile, {"journal_size": lambda _: 0}),
         (history, {"MAX_BYTES": 2 * LARGE}),
         (state_machine, {"MAX_SESSIONS": choice((2, 100, 100)), "OPERATIONS_PER_STEP": choice((1, 500))}),
         (timeouts, {"CHECKPOINT": choice((0.3, 1.0)), "NO_PROGRESS": 6.0, "HISTORY": 2.0}),

@@ -19,7 +19,7 @@ from laila.replication.client import Batch, Value
 from laila.replication.commands import ABSENT, Row
 from laila.replication.protocol import ANY
 from laila.replication.storage import pages, snapshots, table
-from laila.replication.storage.table import Header, Table
+from laila.replication.storage.table import Header, TableFile
 from tests.replication import programs
 from tests.replication.cluster import Cluster
 from tests.replication.programs import connect
@@ -41,10 +41,10 @@ def flip(path: Path, position: int, bit: int = 0) -> None:
         file.write(bytes([byte ^ 1 << bit]))
 
 
-def filled_table(path: Path) -> Table:
+def filled_table(path: Path) -> TableFile:
     """Return an open table whose rows are committed, and only in SQLite's log."""
     table.seal(table.create(path), path, Header())
-    opened = Table(path)
+    opened = TableFile(path)
     for row in ROWS:
         opened.put(row)
     opened.commit()
@@ -54,7 +54,7 @@ def filled_table(path: Path) -> Table:
 def answers(path: Path) -> object:
     """Return what a table answers through each of its indexes, or None if it reports damage."""
     try:
-        with contextlib.closing(Table(path)) as opened:
+        with contextlib.closing(TableFile(path)) as opened:
             rows = [opened.get(row.key) for row in ROWS]
             return rows, list(opened.scan(b"", b"\xff")), list(opened.labelled(b"", b"\xff")), opened.header
     except Exception as error:
@@ -104,12 +104,12 @@ def test_the_index_of_the_log_of_sqlite_has_no_file_that_could_be_damaged(tmp_pa
 @pytest.mark.real
 def test_a_table_is_not_opened_with_the_index_from_before_another_process_wrote(tmp_path: Path) -> None:
     program = (
-        "import sys, pathlib; from laila.replication.storage.table import Table;"
-        "table = Table(pathlib.Path(sys.argv[1])); table.delete(table.get(b'ekey-000')); table.commit()"
+        "import sys, pathlib; from laila.replication.storage.table import TableFile;"
+        "table = TableFile(pathlib.Path(sys.argv[1])); table.delete(table.get(b'ekey-000')); table.commit()"
     )
     with contextlib.closing(filled_table(path := tmp_path / "table")):
         subprocess.run([sys.executable, "-c", program, path], check=True, timeout=60)
-        with contextlib.closing(Table(path)) as second:
+        with contextlib.closing(TableFile(path)) as second:
             assert second.get(b"ekey-000") is None
 
 
@@ -136,8 +136,8 @@ def test_a_directory_that_is_removed_from_a_running_member_comes_back(world: Clu
 
 def test_a_deadline_of_minus_zero_is_stored_as_zero(world: Cluster) -> None:
     """With apsw 3.53, SQLite returns it as 0.0. Every member took its table for damaged."""
-    write(world, {b"ekeeper": b""}, label=b"label")
-    write(world, {b"ekey": b""}, expires=-0.0, keeper=b"label")
+    write(world, {b"eanchor": b""}, label=b"label")
+    write(world, {b"ekey": b""}, expires=-0.0, anchor=b"label")
     (row,) = world.run_program(lambda: connect(world).get([b"ekey"]))
     assert math.copysign(1, row.expires) == 1
 

@@ -18,7 +18,7 @@ from laila.replication.client import Batch, Client, Value
 from laila.replication.commands import ABSENT, PRESENT
 from laila.replication.member import expiry, requests
 from laila.replication.protocol import ANY
-from laila.replication.storage.table import Table
+from laila.replication.storage.table import TableFile
 from tests.replication.cluster import EPOCH, Cluster
 from tests.replication.programs import connect, put
 from tests.replication.scripts import followers, head, member, read, write
@@ -127,12 +127,12 @@ def test_a_watch_sees_the_removal_of_a_due_row_that_is_overwritten(world: Cluste
     assert left(world)
 
 
-def test_a_row_lasts_exactly_as_long_as_its_keepers(world: Cluster) -> None:
+def test_a_row_lasts_exactly_as_long_as_its_anchors(world: Cluster) -> None:
     write(world, {b"epin": b""}, label=b"pin", expires=DEADLINE)
-    write(world, {b"eversion": b""}, label=b"versions", keeper=b"pin", expires=EPOCH)
-    write(world, {b"eindex": b""}, keeper=b"versions", expires=EPOCH)
-    write(world, {b"ekept": b"value"}, keeper=b"name-a", expires=DEADLINE)
-    write(world, {b"ecycle": b"value"}, label=b"itself", keeper=b"itself", expires=DEADLINE)
+    write(world, {b"eversion": b""}, label=b"versions", anchor=b"pin", expires=EPOCH)
+    write(world, {b"eindex": b""}, anchor=b"versions", expires=EPOCH)
+    write(world, {b"ekept": b"value"}, anchor=b"name-a", expires=DEADLINE)
+    write(world, {b"ecycle": b"value"}, label=b"itself", anchor=b"itself", expires=DEADLINE)
     begin_expiry(world)
     assert [read(world, key) for key in (b"eindex", b"ekept", b"ecycle")] == [None, b"value", b"value"]
     assert left(world)
@@ -166,9 +166,9 @@ def test_waiting_requests_are_refused_when_the_leader_loses_its_quorum(world: Cl
 def test_in_directories_a_call_removes_only_its_share(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    now, removed, delete = [time.time()], list[None](), Table.delete
+    now, removed, delete = [time.time()], list[None](), TableFile.delete
     monkeypatch.setattr(time, "time", lambda: now[0])
-    monkeypatch.setattr(Table, "delete", lambda table, row: removed.append(delete(table, row)))
+    monkeypatch.setattr(TableFile, "delete", lambda table, row: removed.append(delete(table, row)))
     with ReplicatedPool([tmp_path]) as pool:
         client = pool.backend.client
         put(client, dict.fromkeys(CROWD + DUE, b""), ttl=100.0)

@@ -22,7 +22,7 @@ from laila.replication.member.footprint import footprint_of, rows_within
 from laila.replication.member.state_machine import StateMachine
 from laila.replication.protocol import ANY
 from laila.replication.storage import pages, table
-from laila.replication.storage.table import Header, Table
+from laila.replication.storage.table import Header, TableFile
 from tests.replication.cluster import Cluster
 from tests.replication.programs import connect, put
 from tests.replication.scripts import digest, followers, head, member, read, write
@@ -33,19 +33,19 @@ MIB = 1 << 20
 
 
 @pytest.fixture
-def opened(tmp_path: Path) -> Iterator[Table]:
+def opened(tmp_path: Path) -> Iterator[TableFile]:
     path = tmp_path / "table"
     table.seal(table.create(path), path, Header())
-    with contextlib.closing(Table(path)) as new:
+    with contextlib.closing(TableFile(path)) as new:
         yield new
 
 
 def row(size: int) -> Row:
     value = bytes(size)
-    return Row(b"e" + os.urandom(16), 1, size, digest(value), expires=1.0, keeper=b"keeper", value=value)
+    return Row(b"e" + os.urandom(16), 1, size, digest(value), expires=1.0, anchor=b"anchor", value=value)
 
 
-def logged(opened: Table) -> int:
+def logged(opened: TableFile) -> int:
     """Return the bytes that were written to SQLite's log since the last call."""
     opened.commit()
     size = opened.journal_size()
@@ -53,14 +53,14 @@ def logged(opened: Table) -> int:
     return size
 
 
-def test_holding_a_row_does_not_write_its_value_again(opened: Table) -> None:
+def test_holding_a_row_does_not_write_its_value_again(opened: TableFile) -> None:
     opened.put(large := row(60_000))
     logged(opened)
     opened.hold(large.key)
     assert logged(opened) < 5 * pages.PAGE
 
 
-def test_a_row_whose_keeper_was_removed_before_a_restart_is_due(opened: Table) -> None:
+def test_a_row_whose_anchor_was_removed_before_a_restart_is_due(opened: TableFile) -> None:
     opened.put(held := row(10))
     opened.hold(held.key)
     machine = StateMachine(opened, Mock(), Mock(), time.time)
@@ -68,7 +68,7 @@ def test_a_row_whose_keeper_was_removed_before_a_restart_is_due(opened: Table) -
 
 
 @pytest.mark.parametrize("outdated", ["versions", "values"])
-def test_the_history_is_trimmed_as_fast_as_the_room_allows(opened: Table, outdated: str) -> None:
+def test_the_history_is_trimmed_as_fast_as_the_room_allows(opened: TableFile, outdated: str) -> None:
     for revision in range(2, 5000):
         opened.history.add(row(1000), revision, 0.0, removed=True)
     logged(opened)
@@ -82,7 +82,7 @@ def test_the_history_is_trimmed_as_fast_as_the_room_allows(opened: Table, outdat
     assert not opened.database.execute("SELECT count(digest) FROM history").get
 
 
-def test_a_damaged_page_in_the_log_stops_a_checkpoint_before_it_begins(opened: Table) -> None:
+def test_a_damaged_page_in_the_log_stops_a_checkpoint_before_it_begins(opened: TableFile) -> None:
     for _ in range(100):
         opened.put(row(1000))
     opened.commit()

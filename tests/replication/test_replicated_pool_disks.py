@@ -109,21 +109,21 @@ def test_long_keys_among_short_ones_can_expire_on_a_full_disk(
 
 @pytest.mark.parametrize(("rows", "size"), [(100, 60_000), (3000, 1500)])
 @pytest.mark.thorough(but=["100-60000"])
-def test_a_full_disk_can_hold_and_release_the_rows_of_a_keeper(
+def test_a_full_disk_can_hold_and_release_the_rows_of_an_anchor(
     client: Client, monkeypatch: pytest.MonkeyPatch, rows: int, size: int
 ) -> None:
     deadline = time.time() + 3600
-    put(client, {b"ekeeper": b""}, label=b"keeper")
+    put(client, {b"eanchor": b""}, label=b"anchor")
     for first in range(0, rows, 20):
         held = {b"e%d" % number: bytes(size) for number in range(first, first + 20)}
-        put(client, held, expires=deadline, keeper=b"keeper")
+        put(client, held, expires=deadline, anchor=b"anchor")
     lasting = fill(client)
     monkeypatch.setattr(time, "time", lambda: deadline + 1)
     with ReplicatedPool(client.transport.listed) as later:
         for _ in range(10):
             assert later.count() == lasting + rows + 1
         batch = Batch()
-        batch.delete(b"ekeeper")
+        batch.delete(b"eanchor")
         later.backend.client.commit(batch, frees_space=True)
     with ReplicatedPool(client.transport.listed) as reopened:
         wait_until(lambda: reopened.count() == lasting)

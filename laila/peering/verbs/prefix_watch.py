@@ -30,7 +30,7 @@ from laila.pools.backend import ChangePage, NamedChange, Transactional
 from laila.pools.entries import Entry, removal
 from laila.pools.prefix_view import view_of
 from laila.pools.subscriptions import ANY_KEY
-from laila.system.buffers import Lease
+from laila.system.buffers import MemoryReservation
 
 if TYPE_CHECKING:
     from laila.pools.base import Pool
@@ -48,10 +48,10 @@ class _WirePage(msgspec.Struct):
 
 
 class PageAnswer(NamedTuple):
-    """A page, and the lease on the memory of its records."""
+    """A page, and the reservation of the memory of its records."""
 
     page: ChangePage
-    lease: Lease | None = None
+    reservation: MemoryReservation | None = None
 
     def to_wire(self) -> ServiceAnswer:
         page = self.page
@@ -110,10 +110,10 @@ class _PrefixOperation(RepeatedRead):
 
     def _read_page(self, read: Callable[[], ChangePage]) -> PageAnswer | None:
         """Return the next page if it has news. Otherwise only advance the cursor."""
-        page, lease = self._reading(read)
+        page, reservation = self._reading(read)
         self._cursor = page.cursor
         if page.changes or page.more or page.restarts:
-            return PageAnswer(page, lease)
+            return PageAnswer(page, reservation)
         self._last_answer = PageAnswer(page)
         return None
 

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 from laila.errors import LailaError
 from laila.peering.verbs.long_poll import LongPoll
 from laila.pools.subscriptions import IDLE_FACTOR
-from laila.system.buffers import Lease
+from laila.system.buffers import MemoryReservation
 from laila.system.mutex import new_mutex
 from laila.system.timers import call_later
 
@@ -23,8 +23,8 @@ if TYPE_CHECKING:
     from laila.peering.verbs.keyed_executor import KeyedExecutor
     from laila.pools.base import Pool
 
-Reading = Callable[[Callable[[], Any]], tuple[Any, Lease | None]]
-"""Runs a read, and returns its result with a lease on its memory."""
+Reading = Callable[[Callable[[], Any]], tuple[Any, MemoryReservation | None]]
+"""Runs a read, and returns its result with a reservation of its memory."""
 
 
 class RepeatedRead(LongPoll):

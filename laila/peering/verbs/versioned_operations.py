@@ -26,7 +26,7 @@ from laila.peering.wire.messages import MEMORIZE, Opcode, ServiceAnswer, argumen
 from laila.pools.backend import Transactional
 from laila.pools.ids import resolve_global_id, resolve_ids, split_reference
 from laila.pools.operations import forget_if, outcome_unknown, require_found, store_if
-from laila.system.buffers import Lease
+from laila.system.buffers import MemoryReservation
 
 if TYPE_CHECKING:
     from laila.peering.verbs.keyed_executor import KeyedExecutor
@@ -162,7 +162,7 @@ class VersionedAnswer(NamedTuple):
     version: str | None = None
     record: Encoded | None = None
     removed: bool = False
-    lease: Lease | None = None
+    reservation: MemoryReservation | None = None
     forgotten: int | None = None
 
     def to_wire(self) -> ServiceAnswer:
@@ -207,7 +207,7 @@ class VersionedOperation(RepeatedRead):
     """One request on a pool. Its value is a `VersionedAnswer`.
 
     A wait that finds nothing new gives its thread back, and reads again whenever the entry may have changed.
-    `reading` runs each read, and returns its result with a lease on its memory. `writing` runs a write.
+    `reading` runs each read, and returns its result with a reservation of its memory. `writing` runs a write.
     """
 
     def __init__(
@@ -257,16 +257,24 @@ class VersionedOperation(RepeatedRead):
     def _read(self) -> VersionedAnswer | None:
         """Return what `remember` would find, unless it has the request's version. Fills no cache."""
         if self._follows:
-            change, lease = self._reading(partial(self._pools[0].next_change, self._keys, self._after))
+            change, reservation = self._reading(partial(self._pools[0].next_change, self._keys, self._after))
             self._after = change.version
-            return VersionedAnswer(*change)._replace(lease=lease) if change.record or change.removed else None
+            return (
+                VersionedAnswer(*change)._replace(reservation=reservation)
+                if change.record or change.removed
+                else None
+            )
         for key in self._keys:
             for pool in self._pools:
                 read = partial(pool.changes.read_unless, self._reader(pool), key, self._request.version)
-                current, lease = self._reading(read)
+                current, reservation = self._reading(read)
                 if current is not None:
                     record, version = current
-                    return None if record is None else VersionedAnswer(key, version, record, lease=lease)
+                    return (
+                        None
+                        if record is None
+                        else VersionedAnswer(key, version, record, reservation=reservation)
+                    )
         return None
 
     def _reader(self, pool: Pool) -> Callable[[str], tuple[Encoded, str] | None]:

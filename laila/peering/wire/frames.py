@@ -24,7 +24,7 @@ from laila.codec import Buffer, nbytes_of
 from laila.errors import ProtocolError
 from laila.peering.wire.messages import Hello, Opcode
 from laila.system.activity import Activity
-from laila.system.buffers import MAP_FROM, Lease, allocate, uncounted
+from laila.system.buffers import MAP_FROM, MemoryReservation, allocate, uncounted
 from laila.system.files.extents import BLOCK, Extent
 
 HEADER = struct.Struct(">IBBHI")
@@ -156,10 +156,10 @@ class OutgoingBody:
         "has_moved",
         "items",
         "kind",
-        "lease",
         "left",
         "loaded",
         "request_id",
+        "reservation",
         "source",
     )
 
@@ -172,7 +172,7 @@ class OutgoingBody:
         """The bytes that are still to be sent."""
         self.items = items
         """The number of values that the body refers to."""
-        self.lease: Lease | None = None
+        self.reservation: MemoryReservation | None = None
         self.credit: int | None = None
         """The bytes that may be sent now; None before the first credit."""
         self.has_moved = False
@@ -198,7 +198,7 @@ class OutgoingBody:
     @property
     def unclaimed(self) -> int:
         """The bytes that this body keeps alive outside of any budget or pool."""
-        return _ITEM_COST * self.items + (self.lease.unclaimed if self.lease else 0)
+        return _ITEM_COST * self.items + (self.reservation.unclaimed if self.reservation else 0)
 
     def take(self, limit: int) -> memoryview:
         """Return up to `limit` bytes from a single buffer. Call this only while the body `is_ready`."""

@@ -20,14 +20,14 @@ from laila.errors import Corrupt, NotFound
 from laila.replication import protocol, timeouts
 from laila.replication.commands import Row, transaction_in
 from laila.replication.member.host import Host
-from laila.replication.member.retention import OWN, WRITE, Lease, Retention
+from laila.replication.member.retention import OWN, WRITE, Retention, ValueLease
 from laila.replication.member.tasks import Task, Tasks
 from laila.replication.member.transfers import Shortfall, Transfers
 from laila.replication.raft.core import Raft
 from laila.replication.raft.messages import AppendRequest, LogEntry
 from laila.replication.storage.directory import Directory
 from laila.replication.storage.snapshots import Page, SnapshotWriter
-from laila.replication.storage.table import Header, Table, TableDamaged, disk_errors
+from laila.replication.storage.table import Header, TableDamaged, TableFile, disk_errors
 
 # The kinds of task.
 _LOG = "log"
@@ -50,7 +50,7 @@ class CatchUp:
         self,
         raft: Raft,
         directory: Directory,
-        table: Table,
+        table: TableFile,
         parts: tuple[Retention, Transfers, Tasks, Host],
         sources: Callable[[], list[str]],
         install: Callable[[SnapshotWriter], None],
@@ -217,7 +217,7 @@ class CatchUp:
             self._host.send(sources[0], protocol.CloseSnapshot(store, id), lambda _: None)
 
     async def _copy(
-        self, header: Header, sessions: Any, lease: Lease, sources: list[str], id: bytes
+        self, header: Header, sessions: Any, lease: ValueLease, sources: list[str], id: bytes
     ) -> SnapshotWriter:
         store = self._directory.identity.store
         after = b""
@@ -238,7 +238,7 @@ class CatchUp:
             raise
         return writer
 
-    async def _completed(self, page: Page, lease: Lease, sources: list[str], snapshot: bytes) -> Page:
+    async def _completed(self, page: Page, lease: ValueLease, sources: list[str], snapshot: bytes) -> Page:
         """Return a page once its values are here and intact, but for those that no member which answers has."""
         large = {fields[3]: fields[2] for fields in page if fields[8] is None}
         self._directory.values.reuse(large)

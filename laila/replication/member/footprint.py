@@ -16,7 +16,7 @@ from msgspec import Struct
 from laila.replication.commands import FILE, MAX_PART, Adjust, Delete, Operation, Put, decode_command
 from laila.replication.raft.messages import LogEntry
 from laila.replication.storage.pages import PAGE
-from laila.replication.storage.table import ROW_OVERHEAD, Table, size_of
+from laila.replication.storage.table import ROW_OVERHEAD, TableFile, size_of
 
 _CHANGED_BYTES = 4 * PAGE
 """The bytes that each write changes: a page of the rows, and one of each index by key, by label and of the history."""
@@ -61,7 +61,7 @@ class Removals(NamedTuple):
     """Whether more keys would have been taken on a larger disk."""
 
 
-def removals_within(room: int, keys: Iterable[bytes], table: Table) -> Removals:
+def removals_within(room: int, keys: Iterable[bytes], table: TableFile) -> Removals:
     """Return as many of the keys as can be removed in this room and by one command, but at least one."""
     footprint = Footprint()
     table_size = functools.cache(table.size)
@@ -78,7 +78,7 @@ def removals_within(room: int, keys: Iterable[bytes], table: Table) -> Removals:
     return Removals(tuple(taken), needed, size > room)
 
 
-def rows_within(room: int, table: Table) -> int:
+def rows_within(room: int, table: TableFile) -> int:
     """Return how many rows can be changed in this room. A few always can, thanks to the reserve."""
     return sys.maxsize if room >= table.size() else max(_FEW_ROWS, room // _CHANGED_BYTES)
 
@@ -89,7 +89,7 @@ def footprint_of(entry: LogEntry) -> int:
     return PAGE if isinstance(command, Adjust) else command.footprint
 
 
-def frees_space(operations: Iterable[Operation], table: Table) -> bool:
+def frees_space(operations: Iterable[Operation], table: TableFile) -> bool:
     """Return whether operations remove at least as much from a table as they add."""
     growth = 0
     for operation in operations:
@@ -106,7 +106,7 @@ def _size_of_put(put: Put) -> int:
 
     A key is in the row, in up to three indexes, and twice in the history. A label is in the row and in an index.
     """
-    names = 6 * len(put.key) + 2 * len(put.label or b"") + 2 * len(put.keeper or b"")
+    names = 6 * len(put.key) + 2 * len(put.label or b"") + 2 * len(put.anchor or b"")
     published = PAGE if put.key.startswith(FILE) else 0
     value = len(put.value or b"")
     return ROW_OVERHEAD + names + len(put.summary or b"") + (2 * value + published if published else value)

@@ -32,7 +32,7 @@ from laila.replication.member.expiry import Accesses, Scope, scope_of_keys, scop
 from laila.replication.member.footprint import Footprint
 from laila.replication.member.host import Host, Reply
 from laila.replication.member.member import Member
-from laila.replication.member.retention import SNAPSHOT, WRITE, Lease
+from laila.replication.member.retention import SNAPSHOT, WRITE, ValueLease
 from laila.replication.member.status import creation_refusal, status_of, view_of
 from laila.replication.member.tasks import Task
 from laila.replication.member.turns import Turns
@@ -207,7 +207,7 @@ class Requests:
         if request.member == self._raft.id and self._member.directory.identity.store:
             raise TableDamaged("it differs from that of a majority")
 
-    async def _in_background(self, lease: Lease, work: Callable[[], Task[bool]]) -> bool:
+    async def _in_background(self, lease: ValueLease, work: Callable[[], Task[bool]]) -> bool:
         """Begin work for a lease unless it is running, and wait a while. Return whether it has ended, or raise."""
         if lease.outcome is None:
             lease.outcome = False
@@ -247,7 +247,7 @@ class Requests:
         sessions = lease.snapshot.read(Reader.sessions) if request.with_sessions else ()
         return id, lease.snapshot.header.pack(), sessions
 
-    def _snapshot(self, id: bytes) -> tuple[Lease, Snapshot]:
+    def _snapshot(self, id: bytes) -> tuple[ValueLease, Snapshot]:
         lease = self._retention.renew(SNAPSHOT, id)
         if lease is None or lease.snapshot is None:
             raise snapshot_ended()

@@ -41,7 +41,7 @@ from laila.replication.commands import Row
 from laila.replication.member.host import Host
 from laila.replication.raft.log import RaftLog
 from laila.replication.storage.snapshots import Snapshot
-from laila.replication.storage.table import Table
+from laila.replication.storage.table import TableFile
 from laila.replication.storage.values import IncomingValue, Values
 
 STALLED_BYTES = 32 << 20
@@ -60,13 +60,13 @@ SNAPSHOT = "snapshot"
 OWN = "own"
 
 
-def allowance(table: Table, *, moving: bool) -> int:
+def allowance(table: TableFile, *, moving: bool) -> int:
     """Return the bytes of replaced data that may be kept for a holder. The larger a store, the longer it takes."""
     return table.header.size + (MOVING_BYTES if moving else STALLED_BYTES)
 
 
 @dataclass(slots=True, eq=False)
-class Lease:
+class ValueLease:
     """The files that one upload, download, snapshot or repair keeps, and the state of that work.
 
     Attributes:
@@ -107,16 +107,16 @@ class Retention:
         snapshots: The leases that have a snapshot.
     """
 
-    def __init__(self, values: Values, table: Table, log: RaftLog, host: Host) -> None:
+    def __init__(self, values: Values, table: TableFile, log: RaftLog, host: Host) -> None:
         self._values = values
         self._table = table
         self._log = log
         self._host = host
-        self._leases: dict[tuple[str, Hashable], Lease] = {}
+        self._leases: dict[tuple[str, Hashable], ValueLease] = {}
         self._writes = 0
         self._log_version: tuple[int, ...] = ()
         self._log_values: dict[bytes, int] = {}
-        self.snapshots: list[Lease] = []
+        self.snapshots: list[ValueLease] = []
         self._candidates = set(values.digests())
         """The files that nothing may name any more. `collect` examines only these."""
         named = dict(table.large_values()) | self._unapplied()
@@ -125,25 +125,25 @@ class Retention:
 
     # -- leases --
 
-    def lease(self, kind: str, holder: Hashable) -> Lease:
+    def lease(self, kind: str, holder: Hashable) -> ValueLease:
         """Return a holder's lease, which is renewed or new. Raises Busy."""
         if (lease := self.renew(kind, holder)) is None:
             if kind == WRITE:
                 if self._writes >= MAX_WRITES:
                     raise Busy(f"{MAX_WRITES:,} uploads are using this member already; try again later")
                 self._writes += 1
-            lease = Lease((kind, holder), self._host.now())
+            lease = ValueLease((kind, holder), self._host.now())
             self._leases[kind, holder] = lease
         return lease
 
-    def renew(self, kind: str, holder: Hashable) -> Lease | None:
+    def renew(self, kind: str, holder: Hashable) -> ValueLease | None:
         """Renew and return a holder's lease, if it has one."""
         if lease := self._leases.get((kind, holder)):
             lease.renewed = self._host.now()
         return lease
 
     @contextlib.contextmanager
-    def working_for(self, lease: Lease, values: Mapping[bytes, int]) -> Iterator[None]:
+    def working_for(self, lease: ValueLease, values: Mapping[bytes, int]) -> Iterator[None]:
         """Add values to a lease, which then lasts at least for the block."""
         lease.values.update(values)
         lease.workers += 1
@@ -263,7 +263,7 @@ class Retention:
     def _named_after(self, index: int) -> dict[bytes, int]:
         return {digest: size for entry in self._log.slice(index + 1) for digest, size in entry.values}
 
-    def _release(self, lease: Lease) -> None:
+    def _release(self, lease: ValueLease) -> None:
         self._candidates.update(lease.values)
         lease.verified.clear()
         if lease.upload is not None:

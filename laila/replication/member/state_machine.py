@@ -34,7 +34,7 @@ from laila.replication.commands import (
 from laila.replication.member.retention import WRITE, Retention
 from laila.replication.raft.log import Applied
 from laila.replication.raft.messages import LogEntry
-from laila.replication.storage.table import PAGE_BYTES, Table, TableDamaged, put_sessions
+from laila.replication.storage.table import PAGE_BYTES, TableDamaged, TableFile, put_sessions
 from laila.replication.storage.values import Values
 
 T = TypeVar("T")
@@ -62,7 +62,7 @@ class _Session:
 class Sessions:
     """Makes a transaction that is sent again take effect once. The least recently used sessions expire."""
 
-    def __init__(self, table: Table) -> None:
+    def __init__(self, table: TableFile) -> None:
         self._table = table
         sessions = [(id, _Session(*unpack(state))) for id, state in table.sessions()]
         self._sessions = OrderedDict(sorted(sessions, key=lambda pair: pair[1].used))
@@ -118,7 +118,9 @@ class StateMachine:
         last_change: The revision of the last change of a row, as far as it is known.
     """
 
-    def __init__(self, table: Table, values: Values, retention: Retention, wall: Callable[[], float]) -> None:
+    def __init__(
+        self, table: TableFile, values: Values, retention: Retention, wall: Callable[[], float]
+    ) -> None:
         self.table = table
         self._values = values
         self._retention = retention
@@ -130,10 +132,10 @@ class StateMachine:
         self._recent: deque[tuple[int, bytes, tuple[bytes, ...]]] = deque()
         """The revision and the key of each recent change, and the labels of its row before and after it."""
         self._recent_bytes = 0
-        self._released = OrderedDict.fromkeys(table.keepers())
-        """The keepers whose rows may be removed.
+        self._released = OrderedDict.fromkeys(table.anchors())
+        """The anchors whose rows may be removed.
 
-        Includes each keeper that is gone and still holds rows. Marking those rows could take any amount of disk.
+        Includes each anchor that is gone and still holds rows. Marking those rows could take any amount of disk.
         """
         self.next_due = math.inf
         self._find_next_due()
@@ -187,9 +189,9 @@ class StateMachine:
 
     def due_keys(self, time: float) -> Iterator[bytes]:
         """Yield the keys of the rows that may have to be removed at a Unix time."""
-        released = (keeper for keeper in self._released if not self._is_kept(keeper))
-        for keeper in itertools.chain(released, [None]):
-            for expires, key in self.table.deadlines(held_by=keeper):
+        released = (anchor for anchor in self._released if not self._is_kept(anchor))
+        for anchor in itertools.chain(released, [None]):
+            for expires, key in self.table.deadlines(held_by=anchor):
                 if expires > time:
                     break
                 yield key
@@ -205,12 +207,12 @@ class StateMachine:
         visited: set[bytes] = set()
         while groups:
             for row in groups.pop():
-                if row.keeper is None or not self._is_kept(row.keeper):
+                if row.anchor is None or not self._is_kept(row.anchor):
                     yield row.key
-                elif row.keeper not in visited:
-                    visited.add(row.keeper)
-                    keepers = self.table.labelled(row.keeper, row.keeper + b"\0")
-                    groups.append(itertools.takewhile(has_expired, keepers))  # one that lasts is enough
+                elif row.anchor not in visited:
+                    visited.add(row.anchor)
+                    anchors = self.table.labelled(row.anchor, row.anchor + b"\0")
+                    groups.append(itertools.takewhile(has_expired, anchors))  # one that lasts is enough
 
     def _run(
         self, transaction: Transaction, revision: int, time: float, decided: Decided | None
@@ -267,7 +269,7 @@ class StateMachine:
         if expires == 0:
             expires = 0.0  # SQLite may return -0.0 as 0.0, which would not match the row's checksum
         row = Row(
-            put.key, revision, put.size, put.digest, put.label, put.summary, expires, put.keeper, put.value
+            put.key, revision, put.size, put.digest, put.label, put.summary, expires, put.anchor, put.value
         )
         old = self.table.put(row)
         self._note_change(put.key, old, revision, put.label, removed=False)
@@ -290,8 +292,8 @@ class StateMachine:
             self._released[label] = None
             self.next_due = min(self.next_due, expires)
 
-    def _is_kept(self, keeper: bytes | None) -> bool:
-        return keeper is not None and next(self.table.labelled(keeper, keeper + b"\0"), None) is not None
+    def _is_kept(self, anchor: bytes | None) -> bool:
+        return anchor is not None and next(self.table.labelled(anchor, anchor + b"\0"), None) is not None
 
     def _note_change(
         self, key: bytes, old: Row | None, revision: int, label: bytes | None, *, removed: bool
@@ -317,7 +319,7 @@ class StateMachine:
         for count, key in enumerate(command.keys, 1):
             row = self.table.get(key)
             if row is not None and row.expires is not None and row.expires <= command.time:
-                if self._is_kept(row.keeper):
+                if self._is_kept(row.anchor):
                     self.table.hold(key)
                 else:
                     self._delete(row, revision)
@@ -328,15 +330,15 @@ class StateMachine:
     def _find_next_due(self) -> None:
         """Find the time at which the next row is due.
 
-        All held rows have expired, so the first released keeper that has any stands for the others.
+        All held rows have expired, so the first released anchor that has any stands for the others.
         """
         self.next_due = self._first_deadline(None)
         while self._released:
-            keeper = next(iter(self._released))
-            if (expires := self._first_deadline(keeper)) < math.inf and not self._is_kept(keeper):
+            anchor = next(iter(self._released))
+            if (expires := self._first_deadline(anchor)) < math.inf and not self._is_kept(anchor):
                 self.next_due = min(self.next_due, expires)
                 return
-            del self._released[keeper]
+            del self._released[anchor]
 
-    def _first_deadline(self, keeper: bytes | None) -> float:
-        return next((expires for expires, _ in self.table.deadlines(held_by=keeper)), math.inf)
+    def _first_deadline(self, anchor: bytes | None) -> float:
+        return next((expires for expires, _ in self.table.deadlines(held_by=anchor)), math.inf)

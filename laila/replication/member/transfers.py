@@ -21,7 +21,7 @@ from laila.errors import BadValue, Busy, Corrupt, LailaError, NotFound, StorageE
 from laila.replication import protocol, timeouts
 from laila.replication.commands import Row
 from laila.replication.member.host import Host
-from laila.replication.member.retention import DOWNLOAD, SNAPSHOT, WRITE, Lease, Retention
+from laila.replication.member.retention import DOWNLOAD, SNAPSHOT, WRITE, Retention, ValueLease
 from laila.replication.member.tasks import Tasks
 from laila.replication.protocol import MAX_PIECE, MAX_PIECES, Pieces
 from laila.replication.storage.directory import Directory
@@ -179,7 +179,7 @@ class Transfers:
 
     # -- for this member --
 
-    async def verify(self, lease: Lease, values: Mapping[bytes, int]) -> dict[bytes, int]:
+    async def verify(self, lease: ValueLease, values: Mapping[bytes, int]) -> dict[bytes, int]:
         """Have a lease verify the values that are here. Return the others."""
         inodes = {digest: self._values.inode(digest) for digest in values if digest not in lease.verified}
         present = deque(digest for digest, inode in inodes.items() if inode)
@@ -207,7 +207,7 @@ class Transfers:
         return {digest: size for digest, size in values.items() if lease.verified.get(digest) != size}
 
     async def fetch(
-        self, lease: Lease, values: Mapping[bytes, int], sources: Sequence[str], snapshot: bytes = b""
+        self, lease: ValueLease, values: Mapping[bytes, int], sources: Sequence[str], snapshot: bytes = b""
     ) -> Shortfall:
         """Have a lease verify these values, and pull those that are not here. Raises StorageError and OSError.
 
@@ -261,7 +261,7 @@ class Transfers:
     def _store(self) -> str:
         return self._directory.identity.store
 
-    async def _append(self, lease: Lease, incoming: IncomingValue, request: protocol.Upload) -> None:
+    async def _append(self, lease: ValueLease, incoming: IncomingValue, request: protocol.Upload) -> None:
         """Write a piece of an upload. An error discards the whole value."""
         with self._retention.working_for(lease, {}):
             try:
@@ -278,12 +278,12 @@ class Transfers:
         if incoming.is_complete:
             lease.upload = None
 
-    def _written_behind(self, lease: Lease, error: Exception | None) -> None:
+    def _written_behind(self, lease: ValueLease, error: Exception | None) -> None:
         self._writing_behind = None
         lease.upload_error = error
 
     async def _pull(
-        self, lease: Lease, source: str, values: Mapping[bytes, int], lost: set[bytes], snapshot: bytes
+        self, lease: ValueLease, source: str, values: Mapping[bytes, int], lost: set[bytes], snapshot: bytes
     ) -> None:
         """Pull what one source has, many small values at once. Add those that it has lost to `lost`."""
         queue = deque(IncomingValue(self._values.temporary(), *value) for value in values.items())
@@ -318,7 +318,9 @@ class Transfers:
         except LailaError as error:
             raise _Unanswered(error) from None
 
-    async def _write(self, lease: Lease, pieces: list[tuple[IncomingValue, Buffer]]) -> list[IncomingValue]:
+    async def _write(
+        self, lease: ValueLease, pieces: list[tuple[IncomingValue, Buffer]]
+    ) -> list[IncomingValue]:
         """Append pieces, and give the values that they complete to a lease. Return those that are damaged."""
 
         def write() -> list[bool]:
@@ -338,7 +340,7 @@ class Transfers:
             )
         return [incoming for (incoming, _), good in zip(pieces, intact, strict=True) if not good]
 
-    def _progress(self, lease: Lease, size: int) -> None:
+    def _progress(self, lease: ValueLease, size: int) -> None:
         lease.progress += size
         self.received += size
 

@@ -15,7 +15,7 @@ from laila.replication import timeouts
 from laila.replication.commands import ABSENT
 from laila.replication.member.host import Host
 from laila.replication.member.tasks import Tasks
-from laila.replication.storage.table import Table
+from laila.replication.storage.table import TableFile
 
 _TURN = timeouts.TICK
 """The seconds after which a client that has not written holds up nobody. It may have died, or decided not to."""
@@ -36,7 +36,7 @@ class _Queue:
 class Turns:
     """The queues of the rows that were most recently read for an update."""
 
-    def __init__(self, table: Table, tasks: Tasks, host: Host) -> None:
+    def __init__(self, table: TableFile, tasks: Tasks, host: Host) -> None:
         self._table = table
         self._tasks = tasks
         self._host = host

@@ -37,7 +37,7 @@ from laila.replication.commands import FILE_SUFFIX
 from laila.replication.raft.core import HardState
 from laila.replication.raft.log import RaftLog
 from laila.replication.storage import pages, snapshots, table
-from laila.replication.storage.table import Header, Table, TableDamaged
+from laila.replication.storage.table import Header, TableDamaged, TableFile
 from laila.replication.storage.values import PublishedFiles, Values
 from laila.replication.storage.wal import StoredLog, WriteAheadLog
 from laila.system.files import mounts
@@ -92,7 +92,7 @@ class Storage:
     """The open files of a member, and the state that they had."""
 
     wal: WriteAheadLog
-    table: Table
+    table: TableFile
     state: HardState
     log: RaftLog
 
@@ -302,7 +302,7 @@ class Directory:
         elif self.unreadable:
             self._salvage()
         with contextlib.ExitStack() as undo:
-            opened = undo.enter_context(contextlib.closing(Table(self._metadata / "table")))
+            opened = undo.enter_context(contextlib.closing(TableFile(self._metadata / "table")))
             wal = undo.enter_context(contextlib.closing(WriteAheadLog(self._metadata / "log")))
             stored = self._recover_log(wal, opened.header)
             raft_log = RaftLog(opened.header.applied, stored.base, stored.entries)

@@ -28,18 +28,18 @@ PAGE_BYTES = 2 << 20
 ROW_OVERHEAD = 150
 CACHE_KIB = 16384
 
-# `held` marks a row that has expired while its keeper existed. It is this member's own note, and not replicated. SQLite
+# `held` marks a row that has expired while its anchor existed. It is this member's own note, and not replicated. SQLite
 # stores 0 and 1 in the same number of bytes, so it changes them in place instead of writing the row's value again.
 _SCHEMA = f"""
 PRAGMA auto_vacuum = INCREMENTAL;
 BEGIN;
 CREATE TABLE rows (
     key BLOB NOT NULL UNIQUE, revision INTEGER, size INTEGER, digest BLOB, label BLOB, summary BLOB, expires REAL,
-    keeper BLOB, checksum INTEGER, held INTEGER DEFAULT 0, value BLOB
+    anchor BLOB, checksum INTEGER, held INTEGER DEFAULT 0, value BLOB
 );
 CREATE INDEX rows_by_label ON rows (label, key) WHERE label IS NOT NULL;
 CREATE INDEX rows_by_expiry ON rows (expires, key) WHERE expires IS NOT NULL AND held = 0;
-CREATE INDEX rows_held ON rows (keeper, expires, key) WHERE held = 1;
+CREATE INDEX rows_held ON rows (anchor, expires, key) WHERE held = 1;
 CREATE INDEX rows_files ON rows (digest) WHERE value IS NULL;
 CREATE TABLE sessions (id BLOB PRIMARY KEY, state BLOB, checksum INTEGER) WITHOUT ROWID;
 CREATE TABLE unsynced_files (key BLOB PRIMARY KEY, revision INTEGER) WITHOUT ROWID;
@@ -47,7 +47,7 @@ CREATE TABLE header (state BLOB, checksum INTEGER);
 {history.SCHEMA}
 COMMIT;
 """
-_FIELDS = "key, revision, size, digest, label, summary, expires, keeper"
+_FIELDS = "key, revision, size, digest, label, summary, expires, anchor"
 COLUMNS = f"{_FIELDS}, value, checksum"
 _WITHOUT_VALUE = f"{_FIELDS}, NULL, checksum"
 INSERT = f"INSERT OR REPLACE INTO rows ({COLUMNS}) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?)"  # noqa: S608
@@ -131,13 +131,13 @@ def verified(fields: Any) -> Row:
 
 def size_of(row: Row) -> int:
     """Return about how many bytes a row takes in an answer."""
-    key, _, _, _, label, summary, _, keeper, value = row
+    key, _, _, _, label, summary, _, anchor, value = row
     return (
         ROW_OVERHEAD
         + len(key)
         + len(label or b"")
         + len(summary or b"")
-        + len(keeper or b"")
+        + len(anchor or b"")
         + len(value or b"")
     )
 
@@ -235,7 +235,7 @@ def put_sessions(database: apsw.Connection, sessions: Iterable[Sequence[bytes]])
     database.executemany("INSERT OR REPLACE INTO sessions VALUES (?, ?, ?)", rows)
 
 
-class Table(Reader):
+class TableFile(Reader):
     """An open table. Changes are in one transaction until `commit`. Only one process may use it at a time."""
 
     def __init__(self, path: Path) -> None:
@@ -254,7 +254,7 @@ class Table(Reader):
 
     def put(self, row: Row) -> Row | None:
         """Write a row, and return the one that it replaces."""
-        key, revision, size, digest, label, summary, expires, keeper, value = row
+        key, revision, size, digest, label, summary, expires, anchor, value = row
         stored = self._execute(_GET, (key,)).fetchone()
         checksum = checksum_of(row[:8])
         if stored is None:
@@ -263,7 +263,7 @@ class Table(Reader):
             return None
         old = verified(stored)
         self._count(key, 0, size - old.size, checksum ^ stored[9])
-        if (old.label, old.keeper) == (label, keeper) and old.expires is expires is None:
+        if (old.label, old.anchor) == (label, anchor) and old.expires is expires is None:
             # SQLite leaves an index alone only if the statement names none of its columns.
             self._execute(_UPDATE, (revision, size, digest, summary, value, checksum, key))
         else:
@@ -275,17 +275,17 @@ class Table(Reader):
         self._execute("DELETE FROM rows WHERE key = ?", (row.key,))
 
     def deadlines(self, *, held_by: bytes | None = None) -> Iterable[tuple[float, bytes]]:
-        """Yield the expiry time and the key of the rows that a keeper holds, or that none holds, the earliest first."""
+        """Yield the expiry time and the key of the rows that an anchor holds, or none does, the earliest first."""
         if held_by is None:
             return self._execute(_UNHELD)  # type: ignore[no-any-return]
         return self._execute(_HELD, (held_by,))  # type: ignore[no-any-return]
 
-    def keepers(self) -> list[bytes]:
+    def anchors(self) -> list[bytes]:
         """Return the labels that hold a row."""
-        return [keeper for (keeper,) in self._execute("SELECT DISTINCT keeper FROM rows WHERE held = 1")]
+        return [anchor for (anchor,) in self._execute("SELECT DISTINCT anchor FROM rows WHERE held = 1")]
 
     def hold(self, key: bytes) -> None:
-        """Note that an expired row stays for as long as its keeper does."""
+        """Note that an expired row stays for as long as its anchor does."""
         self._execute("UPDATE rows SET held = 1 WHERE key = ?", (key,))
 
     def uses(self, digest: bytes, *, history: bool = True) -> bool:
@@ -349,7 +349,7 @@ _GET = f"SELECT {COLUMNS} FROM rows WHERE key = ?"  # noqa: S608
 _STAT = f"SELECT {_WITHOUT_VALUE} FROM rows WHERE key = ?"  # noqa: S608
 _SCAN = f"SELECT {_WITHOUT_VALUE} FROM rows WHERE key >= ? AND key < ? ORDER BY key"  # noqa: S608
 _UNHELD = "SELECT expires, key FROM rows WHERE expires IS NOT NULL AND held = 0 ORDER BY expires, key"
-_HELD = "SELECT expires, key FROM rows WHERE keeper = ? AND held = 1 ORDER BY expires, key"
+_HELD = "SELECT expires, key FROM rows WHERE anchor = ? AND held = 1 ORDER BY expires, key"
 _WRITTEN = (
     "SELECT revision, key, label, FALSE, NULL FROM rows INDEXED BY rows_by_label "
     "WHERE label IS NOT NULL AND label >= ? AND label < ? AND (revision, key) >= (?, ?) ORDER BY revision, key LIMIT ?"
