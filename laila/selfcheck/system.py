@@ -13,6 +13,7 @@ from typing import Any, ClassVar
 
 from laila.errors import BadConfig
 from laila.lab import workloads
+from laila.lab.drivers.deployment import REAL_STORAGE_VARIABLE
 from laila.lab.report.result import Promise
 from laila.lab.run.session import SystemSession
 from laila.lab.run.steps import Step, StepContext
@@ -277,6 +278,10 @@ class LailaSystem(System):
         for name, (kind, _) in workloads.parse(requested).items():
             if not kind and name not in available:
                 listed = ", ".join(f"{workload}={client}" for workload, client in available.items())
+                if spared := self.surroundings.spared_pools:
+                    listed += (
+                        f"; with {REAL_STORAGE_VARIABLE}=1, the lab may also use the pool {', '.join(spared)}"
+                    )
                 raise BadConfig(f"{topology.name} offers no workload {name!r}; it offers {listed}")
             clients[name] = kind or available[name]
         return clients

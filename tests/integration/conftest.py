@@ -89,6 +89,9 @@ def lab(deployment: Deployment, request: pytest.FixtureRequest) -> Lab:
     topology = deployment.topology
     if deployment.name == "compose-stateless":
         topology = request.getfixturevalue("project_with_server") / topology
+        request.getfixturevalue("monkeypatch").setenv(
+            "LAILA_LAB_USE_REAL_STORAGE", "1"
+        )  # the server is outside
     elif deployment.name == "seaweedfs":
         topology = request.getfixturevalue("project_with_s3") / topology
     elif deployment.driver == "compose":
