@@ -1,12 +1,12 @@
-"""Locks across threads, processes and nodes: one interface to flock, Redis, etcd, PostgreSQL and Kubernetes.
+"""Locks across processes and machines: in files, on laila's nodes, in S3, Redis, etcd, PostgreSQL or Kubernetes.
 
 >>> from laila.locks import connect
 >>> with connect("./locks") as service, service.lock("report") as hold:
 ...     hold.check()  # raises LockLost if the lock is no longer held
 
-Use `flock` on a single host, or on a shared volume that `laila volume check` reports as SAFE. Otherwise use one of the
-servers. No lock service can stop a holder that is paused between its last check and its write. To be safe against that,
-the storage must compare `hold.token`, which increases with every exclusive hold, and reject a smaller one.
+Use `flock` on a single host, or on a shared volume that `laila volume check` reports as SAFE. Otherwise use the nodes or
+one of the servers. No lock service can stop a holder that is paused between its last check and its write. To be safe
+against that, the storage must compare `hold.token`, which increases with every exclusive hold, and reject a lower one.
 
 `volumecheck/` is the check of a volume, and `exclusive_run/` runs a program under a lock. The package may import
 `tables` and the packages below it. Start reading at `base.py`, and then at `flock.py`.
@@ -35,6 +35,9 @@ def connect(url: str, **options: Any) -> LockService:
         url: One of the following.
 
             - A directory for lock files, as a path or as `flock:/mnt/shared/locks`.
+            - `laila://HOST:PORT[,HOST:PORT…]/POOL[/APPLICATION]`: a pool that the nodes share, such as `cluster`. The
+              credential is the option `secret`, or else in the file that LAILA_SECRET_FILE names.
+            - `s3://BUCKET/PREFIX`, with the options of `S3Pool`.
             - `redis://[user:password@]host[:port][/db]`, `rediss://...` for TLS, or `unix:///run/redis.sock`.
             - `etcd://host[:port]`, or `etcds://...` for TLS.
             - `postgresql://user@host/database`.

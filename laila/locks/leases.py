@@ -257,10 +257,6 @@ class LeasedRequests:
         age = lease.ttl * VALID_FRACTION - lease.remaining
         self._renewer.wake(max(0.0, lease.ttl / RENEWALS_PER_LEASE - age))
 
-    def renew_within(self, seconds: float) -> None:
-        """Bring the next renewal forward, for a hold whose lease has begun some time ago."""
-        self._renewer.wake(seconds)
-
     def withdraw(self, request: LeasedHold) -> None:
         """Remove the request from the server now, or later if the server does not respond. Does not raise."""
         if self._service.closed and self._pending:  # the server has just failed to respond

@@ -29,7 +29,15 @@ from typing import ClassVar, Literal, cast
 
 from msgspec.structs import replace
 
-from laila.errors import Closed, DeadlineExceeded, LailaError, LockLost, LockUnavailable, UnknownPool
+from laila.errors import (
+    Closed,
+    DeadlineExceeded,
+    LailaError,
+    LockLost,
+    LockRefused,
+    LockUnavailable,
+    UnknownPool,
+)
 from laila.locks.base import Deadline, Holder, Lock, LockService
 from laila.locks.callers import holder_record, printable_line
 from laila.locks.leases import LEASED, RENEWALS_PER_LEASE, LeasedHold, LeasedRequests
@@ -104,7 +112,6 @@ class TableHold(LeasedHold):
         self.since = request.since
         self.took_over = request.took_over
         self._is_granted = True
-        self.service.leases.renew_within(sent + renewal_interval - boot_time())
         return request.token
 
     def wait_for_turn(self, deadline: Deadline) -> None:
@@ -217,7 +224,7 @@ class TableService(LockService):
 
     def ask(self, calls: Sequence[LockCall], timeout: float) -> Answers:
         """Return the answers to calls within `timeout` seconds. Raises LockUnavailable."""
-        with self._unavailable_on(lambda error: True):
+        with self._as_lock_errors():
             return self._retry(calls, timeout)
 
     def ask_for_caller(
@@ -226,8 +233,8 @@ class TableService(LockService):
         on_doubt: Callable[[], None] = lambda: None,
         has_given_up: Callable[[], bool] = lambda: False,
     ) -> Answers:
-        """Like `ask`, but an error that no retry can mend, such as a wrong secret, is raised as it is."""
-        with self._unavailable_on(is_transient):
+        """Return the answers to calls for which a caller of the lock waits. Raises LockUnavailable."""
+        with self._as_lock_errors():
             try:
                 return self._retry(calls, calls[0].wait + self.settings.timeout, on_doubt, has_given_up)
             except UnknownPool:
@@ -244,13 +251,13 @@ class TableService(LockService):
         return self.table.persist(partial(self._attempt, calls, math.inf, on_doubt, has_given_up))
 
     @contextlib.contextmanager
-    def _unavailable_on(self, applies: Callable[[LailaError], bool]) -> Iterator[None]:
+    def _as_lock_errors(self) -> Iterator[None]:
         try:
             yield
         except LailaError as error:
-            if not applies(error):
-                raise
-            raise LockUnavailable(f"{self.table.location} cannot lock now: {error}") from error
+            if is_transient(error):
+                raise LockUnavailable(f"{self.table.location} cannot lock now: {error}") from error
+            raise LockRefused(f"{self.table.location} cannot lock: {error}") from error
 
     def _retry(
         self,

@@ -50,6 +50,10 @@ from laila.system.timers import call_later
 
 MAX_WAIT = 15.0
 """The longest time for which an answer is held back, in seconds."""
+CLOCK_AGE = 10.0
+"""Seconds for which a reading of the table's clock is carried forward."""
+UNKNOWN_HOLDER_TTL = 10.0
+"""The least time for which a lock with a damaged row is granted to nobody, in seconds."""
 _POLLS_PER_LEASE = 3
 _MAX_WORKERS = 16
 _MAX_FOLLOWERS = 512
@@ -60,10 +64,7 @@ _MAX_CONFLICTS = 200
 _LINGER = 1.0
 """Seconds for which a worker waits for further calls."""
 _PAUSE = 0.1
-_CLOCK_AGE = 10.0
-"""Seconds for which a reading of the table's clock is carried forward."""
 _SLOW_READING = 0.25
-_DEFAULT_TTL = 10.0
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(LockQueue).decode
@@ -355,7 +356,7 @@ class LockQueues:
 
     def _replace_damaged(self, lock: _Lock, version: str) -> None:
         """Give the lock to an unknown holder for one lease, by whose end the real one has learned of its loss."""
-        ttl = max([_DEFAULT_TTL, *(request.ttl for request in lock.queue.requests)])
+        ttl = max([UNKNOWN_HOLDER_TTL, *(request.ttl for request in lock.queue.requests)])
         unknown = LockRequest(b"?", False, ttl, self._now().latest + ttl, Requester(), lock.queue.token)
         data = _encode(LockQueue([unknown], lock.queue.token))
         if self._table.put(lock.key, version, data, WANTED_EXCLUSIVELY) is not None:
@@ -372,7 +373,7 @@ class LockQueues:
             answered_at = boot_time()
             duration = answered_at - asked_at
             self._reading = _Moment(answered_at, earliest, latest + duration)
-            self._reading_ends = answered_at + (_CLOCK_AGE if duration < _SLOW_READING else duration)
+            self._reading_ends = answered_at + (CLOCK_AGE if duration < _SLOW_READING else duration)
         reading = self._reading
         return reading.after(boot_time() - reading.local)
 

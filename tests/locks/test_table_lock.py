@@ -14,7 +14,7 @@ import msgspec
 import pytest
 
 import laila
-from laila.errors import AccessDenied, AuthenticationFailed, BadConfig, LockTimeout
+from laila.errors import LockRefused, LockTimeout, LockUnavailable
 from laila.locks import LockService, connect
 from laila.locks.lock_server import ServerSettings
 from laila.locks.table_lock import TableService
@@ -115,17 +115,17 @@ class TestOnOneNode(LeasedLock):
 
     def test_a_server_that_is_not_there_is_named(self):
         with closing(NodeServer()) as absent, connect(absent.url, timeout=0.2) as service:
-            with pytest.raises(laila.errors.LockUnavailable, match=f"{absent.url} cannot lock now"):
+            with pytest.raises(LockUnavailable, match=f"{absent.url} cannot lock now"):
                 service.lock("a").acquire()
 
     def test_a_reader_may_see_the_holder_but_not_lock(self, service, url):
         with service.lock("a"), self.connect_apart(url, secret=credential(SECRET, Role.READ)) as reader:
             assert reader.lock("a").holder().node == "here"
-            with pytest.raises(AccessDenied):
+            with pytest.raises(LockRefused, match="write"):
                 reader.lock("b").acquire(0)
 
     def test_a_wrong_secret_is_not_taken_for_an_outage(self, url):
-        with connect(url, secret=new_secret()) as service, pytest.raises(AuthenticationFailed):
+        with connect(url, secret=new_secret()) as service, pytest.raises(LockRefused, match="secret"):
             service.lock("a").acquire()
 
 
@@ -177,6 +177,18 @@ class TestOnReplicas(OnSeveralNodes):
     def members(cls, tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Running]]:
         with closing(nodes_in(tmp_path_factory.mktemp("replicas"))) as nodes:
             yield start_replicas(nodes)
+
+    def test_each_application_has_its_own_locks(self, url):
+        with connect(url.replace("/cluster", "/cluster/shop")) as shop, connect(url) as plain, shop.lock("a"):
+            plain.lock("a").acquire(0).release()
+            assert plain.lock("a").holder() is None
+
+    def test_the_name_of_the_replicas_is_answered_with_that_of_their_pool(self, url):
+        with (
+            connect(url.replace("/cluster", "/store")) as service,
+            pytest.raises(LockRefused, match="/cluster"),
+        ):
+            service.lock("a").acquire()
 
     def test_a_hold_and_a_waiter_survive_the_pause_death_and_restart_of_a_node(self, url, members):
         """The node that the clients use is hit each time, and in one of the three turns the leader is."""
@@ -234,7 +246,7 @@ def on_table(table: Any, ttl: float) -> TableService:
 
 
 def shift_clock(monkeypatch: pytest.MonkeyPatch, seconds: float) -> None:
-    monkeypatch.setattr(lock_queues, "_CLOCK_AGE", 0.0)
+    monkeypatch.setattr(lock_queues, "CLOCK_AGE", 0.0)
     monkeypatch.setattr(PoolTable, "time_bounds", lambda table: (time.time() + seconds,) * 2)
 
 
@@ -262,7 +274,7 @@ def test_a_clock_that_jumps_ahead_ends_no_lease_that_was_seen_to_begin(
 
 
 def test_a_damaged_queue_is_given_to_nobody_for_one_lease(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(lock_queues, "_DEFAULT_TTL", 600.0)
+    monkeypatch.setattr(lock_queues, "UNKNOWN_HOLDER_TTL", 600.0)
     with MemoryPool() as pool, on_table(pool.table, 600) as holder, on_table(pool.table, 600) as other:
         hold = holder.lock("a").acquire(0)
         pool.table.put("locks/a", ANY_VERSION, b"damaged")
@@ -277,7 +289,7 @@ def test_a_pool_that_each_node_has_by_itself_is_refused() -> None:
         serving(MemoryPool(), MemoryPool()) as (address, _),
         connect(address, secret=NODES_SECRET) as service,
     ):
-        with pytest.raises(BadConfig, match="a pool that all nodes share"):
+        with pytest.raises(LockRefused, match="a pool that all nodes share"):
             service.lock("a").acquire(0)
 
 

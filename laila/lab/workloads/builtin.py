@@ -245,7 +245,7 @@ class LockWorkload(Limited, Keyed):
     """The maximum number of search states that the checker may visit; each takes about 300 bytes."""
 
     name: ClassVar[str] = "lock"
-    summary: ClassVar[str] = "locks are exclusive, tokens increase, and no update is lost"
+    summary: ClassVar[str] = "locks are exclusive, and their tokens increase"
     ops: ClassVar[tuple[str, ...]] = ("acquire", "release")
     optional_ops: ClassVar[tuple[str, ...]] = ("read", "write")
 

@@ -52,10 +52,10 @@ TABLES: dict[str, tuple[Table, ...]] = {
             (("handover.cpu", "CPU ms each", ",.2f"), ("handover.rate", "per second", ",.0f")),
         ),
         Table(
-            "hand-overs: CPU among 32 processes, and fairness among 8",
+            "CPU among 32 processes against 2, and the most holds that one of 8 saw pass",
             (
-                ("handover.growth", "times that among 2", ".2f"),
-                ("handover.passed", "most holds waited for", ".0f"),
+                ("handover.growth", "32 / 2", ".2f"),
+                ("handover.passed", "passed", ".0f"),
             ),
             ratios=False,
         ),
