@@ -4,8 +4,8 @@
 >>> with connect("./locks") as service, service.lock("report") as hold:
 ...     hold.check()  # raises LockLost if the lock is no longer held
 
-Use `flock` on a single host, or on a shared volume that `laila volume check` reports as SAFE. Otherwise use the nodes or
-one of the servers. No lock service can stop a holder that is paused between its last check and its write. To be safe
+Use `flock` on a single host, or on a shared volume that `laila volume check` reports as SAFE. Otherwise use the nodes
+or a server. No lock service can stop a holder that is paused between its last check and its write. To be safe
 against that, the storage must compare `hold.token`, which increases with every exclusive hold, and reject a lower one.
 
 `volumecheck/` is the check of a volume, and `exclusive_run/` runs a program under a lock. The package may import

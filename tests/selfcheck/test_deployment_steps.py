@@ -41,11 +41,11 @@ def everywhere(storage: Storage) -> Surroundings:
 @pytest.mark.parametrize(
     ("fields", "trial", "reasons"),
     [
-        ({}, None, ["", "no shared volume", "no replica"]),
+        ({}, None, ["", "neither a volume", "no replica"]),
         ({"volumes": ("/data",)}, None, ["", "", "no replica"]),
-        ({"replicas": REPLICA}, None, ["", "no shared volume", ""]),
-        ({"replicas": REPLICA}, Plan(("register",)), ["the workload peering", "no shared volume", ""]),
-        ({"replicas": REPLICA}, Plan(faults="none"), ["no fault", "no shared volume", "no fault"]),
+        ({"replicas": REPLICA}, None, ["", "neither a volume", ""]),
+        ({"replicas": REPLICA}, Plan(("register",)), ["the workload peering", "neither a volume", ""]),
+        ({"replicas": REPLICA}, Plan(faults="none"), ["no fault", "neither a volume", "no fault"]),
     ],
 )
 def test_a_promise_that_is_not_checked_says_why(

@@ -234,7 +234,7 @@ def read_only_mount_works(session: LailaSession) -> str:
     session.fail_on(
         wrong, f"{len(wrong)} of {loads} loads through read-only mounts did not give the newest version"
     )
-    expected_errors = ("StorageError", "LockUnavailable")
+    expected_errors = ("StorageError", "LockRefused")
     errors, wrong = read_only.refused(lambda outcome: outcome.error in expected_errors)
     wrong += [f"afterwards {line}" for line in artifact.not_loaded(expected)]
     session.fail_on(wrong, "a reader on a read-only mount could publish, or got the wrong error")
