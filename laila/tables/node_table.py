@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import os
 import threading
+import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -43,6 +44,14 @@ from laila.tables.retrying_table import is_transient
 _Rows = list[tuple[str, bytes, bool] | None]
 _Await = Callable[[Future], None]
 """Returns when a long poll has ended."""
+_SAME_TIME = 15.0
+"""Seconds within which the answers of two nodes must come from the same table."""
+
+
+class _LockAnswer(NamedTuple):
+    table: str
+    node: str
+    at: float
 
 
 class NodeTable(Table):
@@ -65,6 +74,7 @@ class NodeTable(Table):
         self._preferred = 0
         self._waiters = Waiters()
         self._id: str | None = None
+        self._last_lock_answer: _LockAnswer | None = None
         self._checked: set[str] = set()
         """The ids of the nodes that are known to serve this very table."""
 
@@ -127,7 +137,7 @@ class NodeTable(Table):
         def ended(_: Future) -> None:
             try:
                 answers = _result(future, LockAnswers)[0]
-                self._require_id(peer, answers.table)
+                self._require_same_locks(peer, answers.table)
             except LailaError as error:
                 if is_transient(error) and not submission.is_cancelled:
                     self._avoid(index)
@@ -199,18 +209,34 @@ class NodeTable(Table):
         except (UnknownPool, AccessDenied):
             refuse_replica(self._address, pools_of(peer))
             raise
-        self._require_id(peer, info.id)
-
-    def _require_id(self, peer: Peer, table_id: str) -> None:
         if self._id is None:
-            self._id = table_id
-        if table_id != self._id:
+            self._id = info.id
+        if info.id != self._id:
             raise BadConfig(
                 f"the pool {self._pool!r} of {peer.name or peer.global_id} is not the one that this process has "
                 f"used so far; use a pool that all nodes share, such as {DEFAULT_POOL!r}, and "
                 "open it again after a restore"
             )
         self._checked.add(peer.global_id)
+
+    def _require_same_locks(self, peer: Peer, table_id: str) -> None:
+        """Raise BadConfig if two nodes serve different tables at about the same time.
+
+        Unlike a store, a lock remembers nothing that a new table could contradict. So a standby may outlast a restore.
+        """
+        last = self._last_lock_answer
+        now = time.monotonic()
+        if (
+            last is not None
+            and last.table != table_id
+            and last.node != peer.global_id
+            and now < last.at + _SAME_TIME
+        ):
+            raise BadConfig(
+                f"the pool {self._pool!r} of {peer.name or peer.global_id} is not the one that another node has just "
+                f"served; use a pool that all nodes share, such as {DEFAULT_POOL!r}"
+            )
+        self._last_lock_answer = _LockAnswer(table_id, peer.global_id, now)
 
 
 @dataclass(slots=True)

@@ -293,6 +293,17 @@ def test_a_pool_that_each_node_has_by_itself_is_refused() -> None:
             service.lock("a").acquire(0)
 
 
+def test_a_service_goes_on_in_a_new_table_at_the_same_node(monkeypatch: pytest.MonkeyPatch) -> None:
+    """As after a restore. The hold is lost, and the tokens go on rising."""
+    monkeypatch.setattr(lock_queues, "CLOCK_AGE", 0.0)
+    pool = MemoryPool()
+    with serving(pool) as (address, _), connect(address, secret=NODES_SECRET, timeout=SOON) as service:
+        with service.lock("a") as old:
+            pool.backend.clear()
+            wait_until(lambda: old.lost)
+        assert service.lock("a").acquire(SOON).token > old.token
+
+
 @pytest.mark.real
 def test_locks_are_no_entries(tmp_path: Path) -> None:
     """Listings, `empty`, a backup and a restore leave them alone."""
