@@ -60,6 +60,8 @@ from laila.tables.retrying_table import is_transient
 
 MAX_PATIENCE = 1.0
 """Seconds after which a call is also sent to the next node. A short `ttl` shortens them to a tenth of itself."""
+COMPARISON_TIMEOUT = 2.0
+"""Seconds for which a service's first request waits for all nodes to say which table they serve."""
 _FIRST_PAUSE = 0.005
 _MAX_PAUSE = 0.25
 _MIN_REQUEST_TIMEOUT = 2.0
@@ -175,6 +177,7 @@ class TableService(LockService):
         self.table = table
         self.settings = settings
         self._space = space
+        self._is_table_checked = space != NAMED_LOCKS  # the locks of a store only avoid conflicts
         self._after_fork()
 
     def _after_fork(self) -> None:
@@ -199,6 +202,10 @@ class TableService(LockService):
                     hold.lease.renewed(sent)
 
     def _acquire(self, lock: Lock, deadline: Deadline, shared: bool, purpose: str) -> LeasedHold | None:
+        if not self._is_table_checked:  # otherwise each node might grant the same lock
+            with self._as_lock_errors():
+                self.table.require_common(COMPARISON_TIMEOUT)
+            self._is_table_checked = True
         return self.leases.acquire(TableHold(self, lock, deadline, shared, purpose), deadline)
 
     def _inspect(self, lock: Lock) -> tuple[Holder | None, str]:

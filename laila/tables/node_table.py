@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import threading
 import time
@@ -34,8 +35,8 @@ from laila.peering.verbs.table_operations import MAX_KEYS, TABLE_SERVICE, TableR
 from laila.pools.lock_queue import LockAnswers, LockCall, Reply, Submission
 from laila.pools.table import StoredRow, Table, TableInfo, Waiters
 from laila.replication import timeouts
-from laila.replication.addresses import DEFAULT_POOL, NodesAddress
-from laila.replication.links import Links
+from laila.replication.addresses import DEFAULT_POOL, NodesAddress, split_node
+from laila.replication.links import Links, StillConnecting
 from laila.replication.served_names import pools_of, refuse_replica
 from laila.system.forks import unlocked_in_child
 from laila.system.keyring import Secret
@@ -44,6 +45,7 @@ from laila.tables.retrying_table import is_transient
 _Rows = list[tuple[str, bytes, bool] | None]
 _Await = Callable[[Future], None]
 """Returns when a long poll has ended."""
+_CONNECT_POLL = 0.002
 _SAME_TIME = 15.0
 """Seconds within which the answers of two nodes must come from the same table."""
 
@@ -127,9 +129,36 @@ class NodeTable(Table):
         request = TableRequest("wait", self._pool, [key], version, seconds=seconds)
         return bool(self._call(request, bool, await_answer=await_answer)[0])
 
+    def require_common(self, timeout: float) -> None:
+        deadline = time.monotonic() + timeout
+        request = TableRequest("info", self._pool).to_wire()
+        asked: dict[str, LinkFuture] = {}
+        connecting = list(self._addresses) if len(self._addresses) > 1 else []
+        while connecting and time.monotonic() < deadline:
+            address = connecting.pop(0)
+            try:
+                asked[address] = self._own_links().peer(address).invoke(TABLE_SERVICE, request)
+                asked[address].detach()
+            except StillConnecting:
+                connecting.append(address)
+                time.sleep(_CONNECT_POLL)
+            except LailaError:  # the calls that follow report it, unless another node serves them
+                continue
+        nodes_by_table = {}
+        for address, future in asked.items():
+            with contextlib.suppress(LailaError):
+                future.finish(max(0.0, deadline - time.monotonic()))
+                nodes_by_table[_result(future, TableInfo)[0].id] = split_node(address)[0]
+            future.abandon()
+        if len(nodes_by_table) > 1:
+            raise BadConfig(
+                f"{' and '.join(nodes_by_table.values())} each have their own pool {self._pool!r}; use a pool that all "
+                "nodes share, which is replicated or in one server"
+            )
+
     def submit_lock_calls(self, calls: Sequence[LockCall], reply: Reply) -> Submission:
         index, peer = self._connected()
-        request = TableRequest("locks", self._pool, calls=calls, several_nodes=len(self._addresses) > 1)
+        request = TableRequest("locks", self._pool, calls=calls)
         future = peer.invoke(TABLE_SERVICE, request.to_wire())
         future.long_poll = calls[0].wait > 0
         submission = _NodeSubmission(future, partial(self._avoid, index))
@@ -187,16 +216,20 @@ class NodeTable(Table):
         self._preferred = index + 1
         self._links.redial(self._addresses[index])  # a load balancer may choose another node
 
-    def _connected(self) -> tuple[int, Peer]:
+    def _own_links(self) -> Links:
         with self._mutex:
             if self._pid != os.getpid():
                 self._links = Links(local(), self._secret)
                 self._pid = os.getpid()
+            return self._links
+
+    def _connected(self) -> tuple[int, Peer]:
+        links = self._own_links()
         errors = []
         for offset in range(len(self._addresses)):
             index = (self._preferred + offset) % len(self._addresses)
             try:
-                return index, self._links.peer(self._addresses[index])
+                return index, links.peer(self._addresses[index])
             except LailaError as error:
                 errors.append(error)
         if not any(map(is_transient, errors)):

@@ -15,7 +15,7 @@ import pytest
 
 import laila
 from laila.errors import LockRefused, LockTimeout, LockUnavailable
-from laila.locks import LockService, connect
+from laila.locks import LockService, connect, table_lock
 from laila.locks.lock_server import ServerSettings
 from laila.locks.table_lock import TableService
 from laila.pools import MemoryPool, SqlitePool, lock_queues
@@ -283,8 +283,9 @@ def test_a_damaged_queue_is_given_to_nobody_for_one_lease(monkeypatch: pytest.Mo
         assert hold.lost
 
 
-def test_a_pool_that_each_node_has_by_itself_is_refused() -> None:
+def test_a_pool_that_each_node_has_by_itself_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise a client that finds the first node down would get the lock a second time."""
+    monkeypatch.setattr(table_lock, "COMPARISON_TIMEOUT", SOON)
     with (
         serving(MemoryPool(), MemoryPool()) as (address, _),
         connect(address, secret=NODES_SECRET) as service,

@@ -720,14 +720,15 @@ class S3Backend(Backend, BatchRemoving, Searchable, Served, Shared, Tagged, TagL
             status = error.response.get("ResponseMetadata", {}).get("HTTPStatusCode", 500)
             refused = status < 500 or code in _TEMPORARY_REFUSALS
             failure = self._namespace.error(doing, error, reason, advice, unknown=once and not refused)
+        except NoCredentialsError as error:
+            advice = "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or name a profile in the address"
+            failure = self._namespace.error(doing, error, "EACCES", advice)
         except (BotoCoreError, HTTPClientError, OSError) as error:
             if isinstance(error, StorageError):
                 raise
             timed_out = "timed out" in str(error).lower() or "Timeout" in type(error).__name__
             reason = "ETIMEDOUT" if timed_out else system_reason(error)
-            was_sent = not isinstance(
-                error, ConnectTimeoutError | EndpointConnectionError | NoCredentialsError
-            )
+            was_sent = not isinstance(error, ConnectTimeoutError | EndpointConnectionError)
             failure = self._namespace.error(
                 doing, error, reason, "check that it is running and reachable", unknown=once and was_sent
             )
