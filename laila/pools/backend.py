@@ -320,8 +320,15 @@ class TagListing(ABC):
     """A backend whose listings show a tag that changes with each record, so that a watch need not read them."""
 
     @abstractmethod
-    def tags_named(self, prefix: str) -> Iterable[tuple[str, str]]:
-        """Return at least the keys of the entries whose names begin with `prefix`, with their tags, in few requests."""
+    def tags_named(self, prefix: str) -> Iterable[tuple[str, object]]:
+        """Return at least the keys of the entries whose names begin with `prefix`, in few requests.
+
+        Each comes with its tag if the backend is `Tagged`, and otherwise with its `fingerprint`.
+        """
+
+    @abstractmethod
+    def read_tagged(self, keys: Sequence[str]) -> Sequence[tuple[Encoded, object] | None]:
+        """Return each record together with the tag that a listing shows for it."""
 
 
 class Transaction(Backend):

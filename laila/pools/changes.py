@@ -35,6 +35,11 @@ class Changes(Subscriptions):
     def feed(self) -> Feed | None:
         return None if self._shared is None else self._shared.feed()
 
+    @property
+    def reports_all_writes(self) -> bool:
+        """Whether a server's feed is open. That of a directory does not see what other machines write."""
+        return self.feed_is_live and isinstance(self._backend, Served)
+
     def pauses(self) -> Iterator[float]:
         """Yield the seconds before each read of a new subscriber, for the writes that nobody reports.
 
@@ -45,7 +50,7 @@ class Changes(Subscriptions):
         longest = self._backend.recheck_interval
         pause = _FIRST_PAUSE
         while True:
-            if self.feed_is_live and isinstance(self._backend, Served):
+            if self.reports_all_writes:
                 yield _PAUSE_WITH_FEED * longest
             elif self.feed_is_live or math.isinf(longest):
                 yield longest

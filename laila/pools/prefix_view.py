@@ -38,6 +38,7 @@ from laila.pools.backend import (
     require_open,
     too_many_watched,
 )
+from laila.pools.entries import record_digest
 from laila.pools.listing import candidates, entry_summaries, listed_name, summary_of
 from laila.pools.subscriptions import ANY_KEY, IDLE_FACTOR
 from laila.system.activity import checkpoint
@@ -60,6 +61,8 @@ _LINGER = 30.0
 _MAX_IDLE_FACTOR = 200
 """While listings find nothing new, the pauses between them grow to this many times their duration."""
 _MAX_IDLE_PAUSE = 20.0
+_FACTOR_WITH_FEED = 500
+"""Beside a server's feed, listings only make up for a lost notification."""
 _SCAN_WITHOUT_RECHECK = 1.0
 """Seconds between two listings of a pool that reports all its writes. Not all removals are reported."""
 
@@ -77,6 +80,16 @@ class _Known(NamedTuple):
     stamp: object
     created: float | None
     expires: float
+
+
+class _Found(NamedTuple):
+    """An entry as it was read. `tag` is that of listings, if the backend has those."""
+
+    record: Encoded
+    version: str
+    matches: bool
+    created: float | None
+    tag: object
 
 
 def view_of(pools: Sequence[Pool], prefix: str) -> PrefixView:
@@ -110,8 +123,6 @@ class PrefixView:
 
     def __init__(self, pools: Sequence[Pool], prefix: str) -> None:
         self.used_at = 0.0
-        self._pools = pools
-        self._prefix = prefix
         self._lock = threading.Lock()
         self._id = os.urandom(16)
         self._numbers: dict[str, int] = {}
@@ -163,17 +174,12 @@ class PrefixView:
 
     def _current(self, key: str) -> NamedChange:
         """Return what `remember` would find, without filling a cache."""
-        for pool, scanner in zip(self._pools, self._scanners, strict=True):
-            record, version = pool.get_versioned(key) or (None, "")
-            summary = None if record is None else _summary(record)
-            if summary is not None and not listed_name(key, summary.nickname).startswith(self._prefix):
-                summary = None
+        for scanner in self._scanners:
+            found = scanner.read(key)
             with self._lock:
-                scanner.confirm(key, summary)
-            if summary is not None:
-                return NamedChange(key, version, record)
-            if record is not None:
-                break
+                scanner.confirm(key, found)
+            if found is not None:
+                return NamedChange(key, found.version, found.record) if found.matches else NamedChange(key)
         return NamedChange(key)
 
 
@@ -236,16 +242,33 @@ class _Scanner:
             self._scanned_at = -math.inf  # the notifications are gone
             raise
 
-    def confirm(self, key: str, summary: EntrySummary | None) -> None:
+    def read(self, key: str) -> _Found | None:
+        """Return the entry that the pool has now. This needs no lock."""
+        tag = None
+        if isinstance(self._backend, TagListing):
+            record, tag = self._backend.read_tagged([key])[0] or (None, None)
+            (record,) = self._pool.expiry.hide([key], [record])
+            current = record and (record, record_digest(record))
+        else:
+            current = self._pool.get_versioned(key)
+        if current is None:
+            return None
+        summary = _summary(current[0])
+        matches = listed_name(key, summary.nickname).startswith(self._prefix)
+        return _Found(*current, matches, summary.created, tag)
+
+    def confirm(self, key: str, found: _Found | None) -> None:
         """Note what a watcher was given for a key. If that is not what is known, the key counts as changed.
 
         The view knows A, a watcher reads B, and A is stored again. Its stamp is the same, and nobody would tell the
         watcher.
         """
         known = self.known.get(key)
-        if known is None and summary is None:
-            return
-        if known is None or summary is None or known.created != summary.created:
+        if found is None or not found.matches:
+            agrees = known is None
+        else:
+            agrees = known is not None and known.created == found.created and found.tag in (None, known.stamp)
+        if not agrees:
             self.known[key] = _Known(object(), None, math.inf)
             self._note([key])
 
@@ -263,7 +286,10 @@ class _Scanner:
         pause = IDLE_FACTOR * self._scan_seconds
         if not self._scan_is_wanted:
             recheck = self._backend.recheck_interval
-            idle_pause = min(self._idle_factor * self._scan_seconds, _MAX_IDLE_PAUSE)
+            if self._pool.changes.reports_all_writes:
+                idle_pause = _FACTOR_WITH_FEED * self._scan_seconds
+            else:
+                idle_pause = min(self._idle_factor * self._scan_seconds, _MAX_IDLE_PAUSE)
             pause = max(pause, idle_pause, _SCAN_WITHOUT_RECHECK if math.isinf(recheck) else recheck)
         return self._scanned_at + pause
 
@@ -283,7 +309,7 @@ class _Scanner:
         if not is_first:  # that one has read every entry, which later ones need not
             self._scan_seconds = self._scanned_at - began
 
-    def _compare_tags(self, tags: dict[str, str]) -> Iterator[str]:
+    def _compare_tags(self, tags: dict[str, object]) -> Iterator[str]:
         """Read only the entries whose tags are new."""
         self._others &= set(map(hash, tags.items()))
         doubtful = (self.known.keys() - tags.keys()) | self._expiring()
@@ -305,7 +331,7 @@ class _Scanner:
         return {key for key, known in self.known.items() if known.expires <= now}
 
     def _examine(
-        self, keys: Iterable[str], *, is_listing: bool = False, tags: dict[str, str] | None = None
+        self, keys: Iterable[str], *, is_listing: bool = False, tags: dict[str, object] | None = None
     ) -> Iterator[str]:
         """Bring `known` up to date for these keys, and yield those that have changed."""
         asked = self.known.keys() if is_listing else self.known.keys() & keys
@@ -333,7 +359,7 @@ class _Scanner:
         if len(self.known) > MAX_WATCHED:
             raise too_many_watched(self._prefix)
 
-    def _stamps(self, keys: Sequence[str], listed_tags: dict[str, str]) -> Sequence[object]:
+    def _stamps(self, keys: Sequence[str], listed_tags: dict[str, object]) -> Sequence[object]:
         if all(key in listed_tags for key in keys):
             return [listed_tags[key] for key in keys]
         if isinstance(self._backend, Tagged):

@@ -413,17 +413,23 @@ def test_a_watcher_whose_view_is_gone_misses_nothing(at: Setup, monkeypatch: pyt
 
 
 @only("local sqlite")
-def test_a_watcher_learns_that_an_entry_was_put_back(at: Setup) -> None:
-    def read_between_two_writes(key: str) -> Any:
-        del at.pool.get_versioned
-        at.pool[key] = named("off")
-        current = at.pool.get_versioned(key)
-        at.pool[key] = on
-        return current
+@pytest.mark.parametrize("first_read", ["peek", "read_tagged"])
+def test_a_watcher_learns_that_an_entry_was_put_back(at: Setup, first_read: str) -> None:
+    """Another program replaces the entry after the view has listed it, and restores it after the watcher's read."""
+
+    def replace_and_read(keys: list[str]) -> Any:
+        other[on.global_id] = named("off")
+        return read(keys)
 
     at.api.memorize(on := named("on")).wait()
-    at.pool.get_versioned = read_between_two_writes
-    assert [entry.data for entry in at.api.watch(prefix="k", timeout=0)] == ["off", "on"]
+    read = getattr(at.pool.backend, first_read)
+    watched = at.api.watch(prefix="k", timeout=0)
+    with at.pool.opener() as other:
+        setattr(at.pool.backend, first_read, replace_and_read)
+        assert next(watched).data == "off"
+        delattr(at.pool.backend, first_read)
+        other[on.global_id] = on
+    assert [entry.data for entry in watched] == ["on"]
 
 
 @only("local memory")

@@ -35,6 +35,8 @@ from laila.system.buffers import MemoryReservation
 if TYPE_CHECKING:
     from laila.pools.base import Pool
 
+_BRIEFLY = 0.05
+
 
 class _WirePage(msgspec.Struct):
     cursor: bytes
@@ -197,6 +199,14 @@ class PrefixFuture(VersionedFuture):
     @property
     def what(self) -> str:
         return f"watch the prefix {self.request.key!r}"
+
+    def finish(self, timeout: float | None) -> None:
+        """Read the link only briefly. While a caller does so, the I/O thread looks after it 50 times a second."""
+        if timeout is not None:
+            super().finish(timeout)
+        elif not self._wait_until(time.monotonic() + _BRIEFLY):
+            self.detach()
+            self.block(None)
 
     def read(self, envelope: bytes, buffers: tuple[Buffer, ...]) -> Any:
         return self._accept(PageAnswer.from_wire(unpack(envelope), buffers))

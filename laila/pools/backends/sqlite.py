@@ -14,7 +14,7 @@ import os
 import sqlite3
 import struct
 import zlib
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import closing
 from functools import partial
 from pathlib import Path
@@ -29,6 +29,7 @@ from laila.pools.backend import (
     Peek,
     Searchable,
     Shared,
+    TagListing,
     Usage,
     after_change,
     check_key,
@@ -54,6 +55,7 @@ _UPDATE = (
 _RENAME = "UPDATE records SET name = ?2, lengths = ?3, checksum = ?4, size = ?5, content = ?6 WHERE key = ?1"
 _SELECT = "SELECT lengths, checksum, size, content FROM records WHERE key = ?"
 _PEEK = "SELECT CAST(substr(content, 1, ?) AS BLOB), CAST(size AS INTEGER) FROM records WHERE key = ?"
+_FINGERPRINT = "SELECT checksum, lengths FROM records WHERE key = ?"
 _EXISTS = "SELECT 1 FROM records WHERE key = ?"
 
 _Result = TypeVar("_Result")
@@ -97,7 +99,7 @@ class SqlitePool(Pool):
         self.opener = partial(SqlitePool, self.path)
 
 
-class SqliteBackend(Backend, BatchRemoving, Searchable, Shared):
+class SqliteBackend(Backend, BatchRemoving, Searchable, Shared, TagListing):
     recheck_interval = 0.1  # SQLite tells no other process about a commit
 
     def __init__(self, path: Path) -> None:
@@ -174,6 +176,14 @@ class SqliteBackend(Backend, BatchRemoving, Searchable, Shared):
     def keys_named(self, prefix: str) -> list[str]:
         return self._keys("SELECT key FROM records WHERE name >= ? AND name < ?", *name_range(prefix))
 
+    def tags_named(self, prefix: str) -> Iterable[tuple[str, object]]:
+        select = "SELECT key, checksum, lengths FROM records"
+        if prefix:
+            rows = self._rows(f"{select} WHERE name >= ? AND name < ?", *name_range(prefix))
+        else:
+            rows = self._rows(select)
+        return zip(decode_keys(self, (row[0] for row in rows)), (row[1:] for row in rows), strict=True)
+
     def _keys(self, sql: str, *values: bytes) -> list[str]:
         def select(connection: sqlite3.Connection) -> list[str]:
             with closing(connection.execute(sql, values)) as rows:
@@ -207,11 +217,20 @@ class SqliteBackend(Backend, BatchRemoving, Searchable, Shared):
 
         return self._database.read(select)
 
+    def read_tagged(self, keys: Sequence[str]) -> list[tuple[Encoded, object] | None]:
+        def select(connection: sqlite3.Connection, key: bytes) -> tuple[Encoded, object] | None:
+            record = self._select(connection, key)
+            return record and (record, connection.execute(_FINGERPRINT, (key,)).fetchone())
+
+        encoded = encode_keys(self, keys)
+        return self._database.read(
+            lambda connection: _in_snapshot(connection, lambda: [select(connection, key) for key in encoded])
+        )
+
     def fingerprint(self, key: str) -> object:
         require_open(self)
-        select = "SELECT checksum, lengths FROM records WHERE key = ?"
         return self._database.read(
-            lambda connection: connection.execute(select, (check_key(key),)).fetchone()
+            lambda connection: connection.execute(_FINGERPRINT, (check_key(key),)).fetchone()
         )
 
     def peek(self, keys: Sequence[str]) -> list[Peek | None]:
