@@ -320,6 +320,19 @@ def test_a_write_whose_answer_is_lost_is_not_repeated(at: Setup, fault: str) -> 
     assert at.server.remember("k").data == 1
 
 
+@only("peer memory")
+def test_a_removal_whose_answer_is_lost_says_so(at: Setup) -> None:
+    def cut(key: str, version: str) -> bool:
+        (peer,) = at.server.peers.values()
+        peer.link.fail(errors.PeerLost("cut"), "broken")
+        return True
+
+    version = at.api.update("k", increment, default=0).version
+    at.pool.delete_if = cut
+    with pytest.raises(errors.OutcomeUnknown):
+        at.api.forget("k", if_version=version).wait()
+
+
 @local
 def test_a_failure_after_the_commit_does_not_look_like_a_refusal(at: Setup) -> None:
     at.api.memorize(laila.variable(0, nickname="k")).wait()
@@ -433,11 +446,17 @@ def test_a_watcher_learns_that_an_entry_was_put_back(at: Setup, first_read: str)
 
 
 @only("local memory")
-def test_a_prefix_with_too_many_entries_is_refused(at: Setup, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_prefix_with_too_many_entries_is_refused(
+    at: Setup, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(prefix_view, "MAX_WATCHED", 1)
-    at.pool["a"] = at.pool["b"] = 1
-    with pytest.raises(errors.LimitExceeded, match="longer prefix"):
-        next(at.api.watch(prefix=""))
+    monkeypatch.setattr("laila.replication.member.label_changes.MAX_LABELLED", 1)
+    with laila.ReplicatedPool([tmp_path / "replica"]) as replicated:
+        for pool in (at.pool, replicated):
+            pool["a"] = pool["b"] = 1
+            assert next(at.api.watch(prefix="a", pool=pool)).data == 1
+            with pytest.raises(errors.LimitExceeded, match="longer prefix"):
+                next(at.api.watch(prefix="", pool=pool))
 
 
 @only("peer sqlite", "relay memory")

@@ -193,6 +193,18 @@ def test_a_watch_of_an_absent_key_survives_large_writes_of_others(
     assert "no longer kept" in world.ask(head(world), protocol.NextChange(ANY, (b"eother",), start - 1))[1]
 
 
+def test_a_waiting_watcher_is_not_left_behind_by_the_writes_of_others(
+    world: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(requests, "MAX_WATCH_LAG", 2)
+    wait = protocol.AwaitLabels(ANY, b"nw/", b"nw0", write(world, {b"eother": b""}), 1.0)
+    write(world, {b"eother": b""})
+    assert world.ask(head(world), wait) is False
+    for _ in range(2):
+        write(world, {b"eother": b""})
+    assert world.ask(head(world), wait) is True
+
+
 def test_a_snapshot_has_the_sessions_of_its_transactions(world: Cluster) -> None:
     """Otherwise a member that was rebuilt from it would run a repeated transaction again."""
     transaction = Transaction(b"session", 1, 1, 0, (Delete(b"ekey"),))

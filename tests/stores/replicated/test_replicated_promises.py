@@ -399,7 +399,11 @@ def test_credentials_limit_what_a_program_may_do(cluster: Cluster) -> None:
     assert (reader["k"], reader.keys(), reader.admin.status()["quorum"]) == (large, ["k"], True)
     assert loader.load("plan").texts == cluster.store().load("plan").texts == ["one"]
     assert all(row["valid"] for row in loader.verify_replicas("plan").values())
+    policy = cluster.policy()
+    node = policy.peers[policy.add_peer(cluster.members[0].address, read)]
+    (entry,) = node.watch(prefix="", timeout=0)
     refused = [
+        lambda: node.forget("k", if_version=entry.version).wait(),
         lambda: reader.put("k", constant(1).record),
         lambda: reader.put("k", constant(large).record),
         lambda: reader.delete("k"),
