@@ -168,7 +168,7 @@ class TableService(LockService):
 
     kind = "table"
     capabilities = LEASED
-    poll_interval: ClassVar[float] = 0.25
+    poll_interval: ClassVar[float] = 1.0
 
     def __init__(
         self, table: Table, settings: ServerSettings, node: str = "", space: str = NAMED_LOCKS
