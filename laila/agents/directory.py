@@ -37,7 +37,7 @@ from laila.tables.opening import Storage, directory_of, open_table, table_opener
 _FIRST_POLL = 0.002
 _POLL_FACTOR = 1.6
 _MAX_POLL = 0.25
-_MAX_WAIT = 5.0
+MAX_WAIT = 5.0
 """A task can be given up without a write to it, when the worker of its last attempt dies."""
 _MAX_WAITING_THREADS = 64
 """A coroutine needs a thread to wait for a change. When this many do, the others poll."""
@@ -63,7 +63,7 @@ class _Pauses:
         return self._within_timeout(pause)
 
     def next_wait(self) -> float:
-        return self._within_timeout(_MAX_WAIT)
+        return self._within_timeout(MAX_WAIT)
 
     def _within_timeout(self, seconds: float) -> float:
         return max(0.0, min(seconds, self._end - time.monotonic()))

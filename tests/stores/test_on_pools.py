@@ -395,7 +395,7 @@ def test_a_watch_and_the_wait_for_a_result_do_not_poll(users: Users, monkeypatch
     reads = Counter[str]()
     real_get = PoolTable.get
     monkeypatch.setattr(PoolTable, "get", get)
-    monkeypatch.setattr(directory, "_MAX_WAIT", 3600.0)
+    monkeypatch.setattr(directory, "MAX_WAIT", 3600.0)
     store, reader, worker = users.store(), users.agent("reader"), users.agent("worker").start_heartbeat()
     with ThreadPoolExecutor(4) as threads, store, reader:  # closing them ends the waits
         plan = threads.submit(next, store.watch("plan"))
