@@ -61,7 +61,7 @@ from laila.tables.retrying_table import is_transient
 MAX_PATIENCE = 1.0
 """Seconds after which a call is also sent to the next node. A short `ttl` shortens them to a tenth of itself."""
 COMPARISON_TIMEOUT = 2.0
-"""Seconds for which a service's first request waits for all nodes to say which table they serve."""
+"""The most seconds that a service's first request waits for all nodes to say which table they serve."""
 _FIRST_PAUSE = 0.005
 _MAX_PAUSE = 0.25
 _MIN_REQUEST_TIMEOUT = 2.0
@@ -177,7 +177,8 @@ class TableService(LockService):
         self.table = table
         self.settings = settings
         self._space = space
-        self._is_table_checked = space != NAMED_LOCKS  # the locks of a store only avoid conflicts
+        self._compare_at = -math.inf
+        """When to ask the nodes whether they serve the same table. If they did not, each would grant the same lock."""
         self._after_fork()
 
     def _after_fork(self) -> None:
@@ -202,10 +203,6 @@ class TableService(LockService):
                     hold.lease.renewed(sent)
 
     def _acquire(self, lock: Lock, deadline: Deadline, shared: bool, purpose: str) -> LeasedHold | None:
-        if not self._is_table_checked:  # otherwise each node might grant the same lock
-            with self._as_lock_errors():
-                self.table.require_common(COMPARISON_TIMEOUT)
-            self._is_table_checked = True
         return self.leases.acquire(TableHold(self, lock, deadline, shared, purpose), deadline)
 
     def _inspect(self, lock: Lock) -> tuple[Holder | None, str]:
@@ -242,6 +239,9 @@ class TableService(LockService):
     ) -> Answers:
         """Return the answers to calls for which a caller of the lock waits. Raises LockUnavailable."""
         with self._as_lock_errors():
+            if boot_time() >= self._compare_at:
+                is_certain = self.table.require_common(min(COMPARISON_TIMEOUT, self.ttl / 5))
+                self._compare_at = math.inf if is_certain else boot_time() + self.ttl / RENEWALS_PER_LEASE
             try:
                 return self._retry(calls, calls[0].wait + self.settings.timeout, on_doubt, has_given_up)
             except UnknownPool:

@@ -157,8 +157,9 @@ class Table(Closable):
     def submit_lock_calls(self, calls: Sequence[LockCall], reply: Reply) -> Submission:
         """Make calls on the queues of locks once, without blocking. `reply` gets the outcome, unless this raises."""
 
-    def require_common(self, timeout: float) -> None:
-        """Raise BadConfig if the nodes of an address serve different tables, as far as they answer in time."""
+    def require_common(self, timeout: float) -> bool:
+        """Raise BadConfig if the nodes of an address serve different tables. Return False if too few have answered."""
+        return True
 
     def persist(self, call: Callable[[], T]) -> T:
         """Make a call on this table, and repeat it during an outage if the table does so with its own."""

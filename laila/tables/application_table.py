@@ -96,8 +96,8 @@ class ApplicationTable(Table):
     def wait(self, key: str, version: str | None, timeout: float) -> bool:
         return self._table.wait(self._key(key), version, timeout)
 
-    def require_common(self, timeout: float) -> None:
-        self._table.require_common(timeout)
+    def require_common(self, timeout: float) -> bool:
+        return self._table.require_common(timeout)
 
     def submit_lock_calls(self, calls: Sequence[LockCall], reply: Reply) -> Submission:
         return self._table.submit_lock_calls(

@@ -129,11 +129,13 @@ class NodeTable(Table):
         request = TableRequest("wait", self._pool, [key], version, seconds=seconds)
         return bool(self._call(request, bool, await_answer=await_answer)[0])
 
-    def require_common(self, timeout: float) -> None:
+    def require_common(self, timeout: float) -> bool:
+        if len(self._addresses) == 1:
+            return True
         deadline = time.monotonic() + timeout
         request = TableRequest("info", self._pool).to_wire()
         asked: dict[str, LinkFuture] = {}
-        connecting = list(self._addresses) if len(self._addresses) > 1 else []
+        connecting = list(self._addresses)
         while connecting and time.monotonic() < deadline:
             address = connecting.pop(0)
             try:
@@ -144,17 +146,18 @@ class NodeTable(Table):
                 time.sleep(_CONNECT_POLL)
             except LailaError:  # the calls that follow report it, unless another node serves them
                 continue
-        nodes_by_table = {}
+        tables_by_node = {}
         for address, future in asked.items():
             with contextlib.suppress(LailaError):
                 future.finish(max(0.0, deadline - time.monotonic()))
-                nodes_by_table[_result(future, TableInfo)[0].id] = split_node(address)[0]
+                tables_by_node[split_node(address)[0]] = _result(future, TableInfo)[0].id
             future.abandon()
-        if len(nodes_by_table) > 1:
+        if len(set(tables_by_node.values())) > 1:
             raise BadConfig(
-                f"{' and '.join(nodes_by_table.values())} each have their own pool {self._pool!r}; use a pool that all "
-                "nodes share, which is replicated or in one server"
+                f"the pool {self._pool!r} is not the same at {', '.join(tables_by_node)}; use a pool that all nodes "
+                "share, which is replicated or in one server"
             )
+        return len(tables_by_node) > 1
 
     def submit_lock_calls(self, calls: Sequence[LockCall], reply: Reply) -> Submission:
         index, peer = self._connected()
@@ -232,8 +235,9 @@ class NodeTable(Table):
                 return index, links.peer(self._addresses[index])
             except LailaError as error:
                 errors.append(error)
-        if not any(map(is_transient, errors)):
-            raise errors[0]
+        refusals = [error for error in errors if not is_transient(error)]
+        if 2 * len(refusals) > len(errors):  # the others are down, and would hardly answer differently
+            raise refusals[0]
         raise Unreachable(f"no node of {self.location} answers: {'; '.join(map(str, errors))}")
 
     def _require_same_table(self, peer: Peer) -> None:

@@ -125,8 +125,8 @@ class RetryingTable(Table):
         time.sleep(max(0.0, min(_PAUSE_AFTER_WAIT, deadline - time.monotonic())))
         return False
 
-    def require_common(self, timeout: float) -> None:
-        self._table.require_common(timeout)
+    def require_common(self, timeout: float) -> bool:
+        return self._table.require_common(timeout)
 
     def submit_lock_calls(self, calls: Sequence[LockCall], reply: Reply) -> Submission:
         return self._once(partial(self._table.submit_lock_calls, calls, reply))

@@ -288,7 +288,7 @@ def test_a_pool_that_each_node_has_by_itself_is_refused(monkeypatch: pytest.Monk
     monkeypatch.setattr(table_lock, "COMPARISON_TIMEOUT", SOON)
     with (
         serving(MemoryPool(), MemoryPool()) as (address, _),
-        connect(address, secret=NODES_SECRET) as service,
+        connect(address, secret=NODES_SECRET, ttl=600) as service,
     ):
         with pytest.raises(LockRefused, match="a pool that all nodes share"):
             service.lock("a").acquire(0)
