@@ -217,7 +217,8 @@ class NodeTable(Table):
 
     def _avoid(self, index: int) -> None:
         self._preferred = index + 1
-        self._links.redial(self._addresses[index])  # a load balancer may choose another node
+        with contextlib.suppress(Closed):  # the program is exiting
+            self._links.redial(self._addresses[index])  # a load balancer may choose another node
 
     def _own_links(self) -> Links:
         with self._mutex:
