@@ -68,7 +68,7 @@ def command(kind: str, /, **options: str) -> list[str]:
 def _options(driver: Driver, node: str, kind: str, variant: str, timeout: float) -> Mapping[str, str]:
     topology = driver.topology
     if kind == "memory":
-        return {"nodes": ",".join(topology.names), "own": node, "pool": durable_pool(topology)}
+        return {"nodes": ",".join(topology.system_names), "own": node, "pool": durable_pool(topology)}
     if kind == "cluster":
         return {"pool": cluster_pool(topology)}
     if kind == NODE_LOCKS:
@@ -97,7 +97,8 @@ def _options(driver: Driver, node: str, kind: str, variant: str, timeout: float)
 def _replica_options(driver: Driver, node: str, timeout: float) -> Mapping[str, str]:
     topology = driver.topology
     addresses = {
-        name: "" if name == node else driver.peer_address(name, seen_from=node) for name in topology.names
+        name: "" if name == node else driver.peer_address(name, seen_from=node)
+        for name in topology.system_names
     }
     store = next(iter(common_stores(topology)), "")
     if not store:

@@ -191,14 +191,14 @@ def pools_of(topology: Topology, name: str) -> dict[str, str]:
 
 def relays_calls(topology: Topology) -> bool:
     """Whether the lab's clients may work on the memory of every node, through every other."""
-    return RELAY not in denied(topology) and all(pools_of(topology, name) for name in topology.names)
+    return RELAY not in denied(topology) and all(pools_of(topology, name) for name in topology.system_names)
 
 
 def durable_pool(topology: Topology) -> str:
     """Return the name of a pool that should survive a crash on every node, or '' if a check can use none."""
     if not relays_calls(topology):
         return ""
-    first, *others = (pools_of(topology, name) for name in topology.names)
+    first, *others = (pools_of(topology, name) for name in topology.system_names)
     common = [pool for pool in first if all(pool in pools for pools in others)]
     return next((pool for pool in common if pool == "durable" or first[pool] in _DURABLE_KINDS), "")
 
@@ -270,13 +270,13 @@ def replicas_of(topology: Topology, name: str) -> dict[str, str]:
 
 def common_stores(topology: Topology) -> list[str]:
     """Return the names of the stores of which every node serves a replica."""
-    first, *others = (replicas_of(topology, name) for name in topology.names)
+    first, *others = (replicas_of(topology, name) for name in topology.system_names)
     return [store for store in first if all(store in replicas for replicas in others)]
 
 
 def store_of(topology: Topology) -> str:
     """Return the name of the store that a check uses, or '' if the nodes have none that can survive a fault."""
-    return next(iter(common_stores(topology)), "") if len(topology.nodes) >= MIN_REPLICAS else ""
+    return next(iter(common_stores(topology)), "") if len(topology.system_names) >= MIN_REPLICAS else ""
 
 
 def peer_names(topology: Topology) -> dict[str, str]:
@@ -290,7 +290,7 @@ def peers_of(topology: Topology, name: str) -> tuple[str, ...]:
     """Return the nodes that a node dials. Raises BadConfig for one that it cannot dial."""
     peers = laila_node(topology, name).peers
     if peers is None:
-        return tuple(other for other in topology.names if other != name)
+        return tuple(other for other in topology.system_names if other != name)
     if unknown := [peer for peer in peers if peer not in topology.all_names or peer == name]:
         raise BadConfig(f"node {name!r} cannot dial {', '.join(unknown)}")
     return peers

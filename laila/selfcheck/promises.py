@@ -95,7 +95,7 @@ def promises_of(
         keys = (*own_steps, *(f"judge-{name}" for name in own_workloads))
         return Promise(definition.title, statement, keys, not_checked, bool(bypassed))
 
-    first = topology.names[0]
+    first = topology.system_names[0]
     inventory = inventories(topology).get(first)
     other_volumes = inventory.volumes[1:] if inventory else ()
     other_stores = [
@@ -131,6 +131,6 @@ def _no_pool(topology: Topology) -> str:
 def _no_store(topology: Topology) -> str:
     if store_of(topology) or cluster_pool(topology):
         return ""
-    if any(replicas_of(topology, name) for name in topology.names):
+    if any(replicas_of(topology, name) for name in topology.system_names):
         return f"it takes at least {MIN_REPLICAS} nodes that all serve a replica of one store"
     return "the nodes serve no replica (LAILA_REPLICAS)"

@@ -8,10 +8,10 @@ from __future__ import annotations
 import json
 import operator
 import secrets
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from typing import Any
+from typing import Any, TypeVar
 
 from laila.errors import LabError
 from laila.lab.drivers.base import unsupported_reason
@@ -41,6 +41,7 @@ from laila.system.concurrency import in_parallel, wait_until
 from laila.system.display import terminal
 from laila.system.tables import build
 
+T = TypeVar("T")
 UNSAFE = "the volume is UNSAFE, and stores refuse to work on it"
 NEED_SAFE_VOLUME = frozenset({"shared", "agents"})
 """The kinds of clients that refuse to work on an UNSAFE volume."""
@@ -58,14 +59,13 @@ class LailaSession(SystemSession):
     def __init__(self, context: StepContext, thresholds: LailaThresholds) -> None:
         super().__init__(context.driver, thresholds)
         self.context = context
-        self.names = context.names
+        self.names = context.topology.system_names
         self.history = context.history
         self.rng = context.rng
         self.set_status = context.set_status
-        self.each = context.each
         self.fail = context.fail
         self.fail_on = context.fail_on
-        self.links = LinkMonitor(context.history, context.topology.all_names)
+        self.links = LinkMonitor(context.history, self.topology.all_names)
         self.clients: dict[str, ProgramClient] = {}
         """The client of each node's memory."""
         self.applications: dict[str, ProgramClient] = {}
@@ -84,7 +84,15 @@ class LailaSession(SystemSession):
 
     @property
     def topology(self) -> Topology:
-        return self.driver.topology
+        """The topology without its applications, which laila's steps and clients leave alone."""
+        return self.driver.topology.without_applications()
+
+    def each(self, work: Callable[[str], T], names: Sequence[str] = ()) -> dict[str, T]:
+        """Run `work` for these nodes in parallel; by default for all of laila's."""
+        return self.context.each(work, names or self.names)
+
+    def _is_application(self, node: str) -> bool:
+        return self.driver.topology.node(node).application
 
     # -- called by the lab
 
@@ -101,7 +109,7 @@ class LailaSession(SystemSession):
         names_before = peer_names(self.topology)
         answers = self.each(ask)
         known = None if self._deployment is None else self._surroundings(self._deployment, answers)
-        self.driver.topology = laila_system(self.topology).surveyed(self.topology, answers, known)
+        self.driver.topology = laila_system(self.topology).surveyed(self.driver.topology, answers, known)
         if peer_names(self.topology) != names_before:
             self.each(self.detach)
             self.each(self.join)
@@ -150,16 +158,22 @@ class LailaSession(SystemSession):
         return all(deployment.is_inside(host, with_volume=True) for host in hosts)
 
     def wait_started(self, node: str) -> None:
-        self.join(node)  # faster than the health check of a container
+        if self._is_application(node):
+            super().wait_ready(node)
+        else:
+            self.join(node)  # faster than the health check of a container
 
     def wait_ready(self, node: str) -> None:
         self.driver.wait_ready(node, self.thresholds.ready_within)
+        if self._is_application(node):
+            return
         program = self.clients.get(node)
         if program is None or not program.client.call("ping").ok:  # a client usually survives a pause
             self.join(node)
 
     def attach(self, nodes: Sequence[str], *, healthy: bool) -> None:
-        self.each(self.join, nodes)
+        if own := [node for node in nodes if node in self.names]:
+            self.each(self.join, own)
         if healthy:
             self.wait_for_links(self.thresholds.ready_within)
 
@@ -181,6 +195,10 @@ class LailaSession(SystemSession):
         return self.programs.for_workload(client_id.node, kind, number)
 
     def open_program(self, key: ProgramKey) -> RemoteClient:
+        if self._is_application(key.node):
+            raise LabError(
+                f"laila's workloads run on its own nodes, and {key.node} is an application; change `clients_on`"
+            )
         timeout = self.thresholds.heal_within if key.variant == PATIENT else self.thresholds.replica_timeout
         self.uses_volumes = True
         argv = client_argv(self.driver, key.node, key.kind, key.variant, timeout)

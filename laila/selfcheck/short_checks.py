@@ -120,11 +120,14 @@ class DeploymentSystem(PromisesSystem):
         # Different real volumes may lead to the same files, which their stand-ins do not.
         is_one = len({storage.stand_in_for for storage in volume_storage(topology)} - {""}) <= 1
         if not volumes and is_one and all(inventory.volumes for inventory in inventories.values()):
-            volumes = (VolumeSpec("shared", inventories[topology.names[0]].volumes[0], topology.names),)
+            volumes = (
+                VolumeSpec("shared", inventories[topology.system_names[0]].volumes[0], topology.system_names),
+            )
+        ports = {name: inventory.ports for name, inventory in inventories.items()}
         learned = replace(
             topology,
             nodes=tuple(
-                replace(node, ports={**node.ports, **inventories[node.name].ports}) for node in topology.nodes
+                replace(node, ports={**node.ports, **ports.get(node.name, {})}) for node in topology.nodes
             ),
             volumes=volumes,
             dead_after=max(inventory.dead_after for inventory in inventories.values()),

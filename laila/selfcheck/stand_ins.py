@@ -79,7 +79,7 @@ def replica_storage(topology: Topology) -> list[Storage]:
     """Return the real storage of each replica of the store that a check uses."""
     if not (store := store_of(topology)):
         return []
-    return [storage_at(topology, node, replicas_of(topology, node)[store]) for node in topology.names]
+    return [storage_at(topology, node, replicas_of(topology, node)[store]) for node in topology.system_names]
 
 
 def hooks_on(storage: Iterable[Storage]) -> str:

@@ -152,16 +152,19 @@ class LailaSystem(System):
 
     def complete(self, topology: Topology) -> Topology:
         """Add the stranger, and configure the nodes. Pods and the user's own compose services stay as they are."""
-        if len(topology.nodes) < 2:
+        if len(topology.system_names) < 2:
             raise BadConfig(
-                f"a topology of laila nodes must have 2 to {MAX_NODES} nodes, not {len(topology.nodes)}"
+                f"a topology of laila nodes must have 2 to {MAX_NODES} nodes, not {len(topology.system_names)}; "
+                'to test a single one, write system = "generic" in a topology file'
             )
         if not topology.extra_nodes and topology.source.extensible and not self.is_deployment:
             names = (STRANGER, *(f"{STRANGER}-{number}" for number in range(MAX_NODES)))
             unused = next(name for name in names if name not in topology.names)
             topology = replace(topology, extra_nodes=(NodeSpec(unused),))
         services = topology.source.defines_nodes or self.is_deployment
-        has_replicas = any(replicas_of(replace(topology, system=self), name) for name in topology.names)
+        has_replicas = any(
+            replicas_of(replace(topology, system=self), name) for name in topology.system_names
+        )
         own_variables = {"LAILA_SECRET_FILE": "{random:main}", "LAILA_IMAGE": "{image}"}
         may_lock = (
             not self.is_known(topology) or topology.volumes or cluster_pool(replace(topology, system=self))
@@ -169,11 +172,15 @@ class LailaSystem(System):
         no_locks = {
             "kill-holder": f"the nodes of {topology.name} share no volume and no pool, so no client holds a lock"
         }
+
+        def configured(node: NodeSpec) -> NodeSpec:
+            if node.application:
+                return node
+            return as_service(node) if services else as_command(topology, node)
+
         return replace(
             topology,
-            nodes=tuple(
-                as_service(node) if services else as_command(topology, node) for node in topology.nodes
-            ),
+            nodes=tuple(map(configured, topology.nodes)),
             extra_nodes=tuple(
                 replace(as_command(topology, node), label="wrong secret") for node in topology.extra_nodes
             ),
@@ -220,8 +227,8 @@ class LailaSystem(System):
         if shared is None or not topology.source.extensible:
             return topology
         added = [
-            VolumeSpec(SMALL, f"/mnt/{SMALL}", topology.names, size_mib=SMALL_MIB),
-            VolumeSpec(READ_ONLY, f"/mnt/{READ_ONLY}", topology.names, read_only_of=shared.name),
+            VolumeSpec(SMALL, f"/mnt/{SMALL}", topology.system_names, size_mib=SMALL_MIB),
+            VolumeSpec(READ_ONLY, f"/mnt/{READ_ONLY}", topology.system_names, read_only_of=shared.name),
         ]
         known = {volume.name for volume in topology.volumes}
         return replace(

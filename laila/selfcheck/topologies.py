@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from laila.errors import BadConfig, BadValue
+from laila.lab.drivers.compose import file as compose_file
 from laila.lab.run import topology_file
 from laila.lab.run.topology_file import Table
 from laila.lab.topology import (
@@ -23,6 +24,7 @@ from laila.lab.topology import (
     NodeSpec,
     Topology,
     VolumeSpec,
+    node_name,
 )
 from laila.selfcheck import compose_review
 from laila.selfcheck.file_server.session import SERVER_KINDS
@@ -104,6 +106,14 @@ def runs_laila(table: Table, services: Table) -> bool:
     return any(name in node_services(services) for name in named or services)
 
 
+def has_laila_pods(table: Table) -> bool:
+    """Whether `[kubernetes]` has pods that run laila, in a table that lists no nodes. Raises BadConfig or LabError."""
+    from laila.lab.drivers.kubernetes import manifests  # only these topologies need it
+
+    spec = KubernetesSpec(**table["kubernetes"])
+    return spec.names_pods and not table.get("nodes") and manifests.runs_system(spec, node_workloads)
+
+
 def from_table(table: Table, services: Table, source: str) -> Topology:
     """Build a topology of laila nodes from a resolved table. `services` are those of its compose project, if any.
 
@@ -111,7 +121,9 @@ def from_table(table: Table, services: Table, source: str) -> Topology:
     """
     fields = dict(table)
     if services and not fields.get("nodes"):
-        fields["nodes"] = topology_file.nodes_of(node_services(services))
+        fields["nodes"] = _nodes_of(services)
+    elif services and isinstance(fields["nodes"], list):
+        fields["nodes"] = _with_applications_marked(fields["nodes"], services)
     stranger = fields.pop("stranger", {})
     if not isinstance(stranger, dict):
         raise BadConfig(f"{source}: [stranger] must be a table, not {stranger!r}")
@@ -123,6 +135,8 @@ def from_table(table: Table, services: Table, source: str) -> Topology:
     has_pods = "kubernetes" in fields and KubernetesSpec(**fields["kubernetes"]).names_pods
     if isinstance(fields.get("nodes"), list):
         tables = [node for node in fields["nodes"] if isinstance(node, dict)]
+        if not (services or has_pods) and any(node.get("application") for node in tables):
+            raise BadConfig(f"{source}: an application must be a service of a compose file, or a pod")
         if any("command" in node for node in tables):
             raise BadConfig(f"{source}: laila nodes run `laila node`, and cannot have a `command`")
         given = sorted(key for node in tables for key in node.keys() & _LAILA_KEYS)
@@ -151,6 +165,27 @@ def from_table(table: Table, services: Table, source: str) -> Topology:
     return replace(topology, system=system).completed()
 
 
+def _nodes_of(services: Table) -> list[dict[str, Any]]:
+    """Return the tables of laila's nodes, and then those of the applications."""
+    own = node_services(services)
+    nodes = topology_file.nodes_of(own)
+    applications = [
+        {"name": node_name(name), "service": name, "application": True}
+        for name in compose_file.default_nodes(services)
+        if name not in own and name != STRANGER
+    ]
+    return nodes + applications
+
+
+def _with_applications_marked(nodes: Sequence[Any], services: Table) -> list[Any]:
+    """Mark the listed services that do not run laila. Without a recognizable cluster, the list is taken at its word."""
+    own = node_services(services)
+    tables = [node for node in nodes if isinstance(node, dict)]
+    if len(tables) < len(nodes) or sum(_service_name(node) in own for node in tables) < 2:
+        return list(nodes)
+    return [{"application": _service_name(node) not in own, **node} for node in tables]
+
+
 def deployment(topology: Topology) -> Topology:
     """Return a topology of services, pods or containers as one of laila nodes that someone else has configured."""
     return replace(topology, system=DeploymentSystem()).completed()
@@ -158,9 +193,8 @@ def deployment(topology: Topology) -> Topology:
 
 def _of_services(topology: Topology, services: Table, stranger: LailaNode) -> Topology:
     """Return the deployment of a compose file. Raises BadConfig if a copy of it cannot work."""
-    nodes = {
-        name: services[name] for node in topology.nodes if (name := node.service or node.name) in services
-    }
+    names = [node.service or node.name for node in topology.nodes if not node.application]
+    nodes = {name: services[name] for name in names if name in services}
     if any(service.get("image") == _DEFAULT_IMAGE != NODE.name for service in nodes.values()):
         # The lab builds that image under another tag.
         topology = replace(
@@ -208,7 +242,7 @@ def _lab_keys(node: Any, services: Table) -> Any:
     if not isinstance(node, dict):
         return node
     own = {key: value for key, value in node.items() if key not in _LAILA_KEYS}
-    if (service := services.get(_service_name(node))) is None:
+    if own.get("application") or (service := services.get(_service_name(node))) is None:
         return own
     environment = service["environment"]
     ports = {

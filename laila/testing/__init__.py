@@ -38,11 +38,13 @@ if TYPE_CHECKING:
     from laila.lab.run.steps import Step
     from laila.lab.run.system import System
     from laila.lab.workloads.base import Invocation
+    from laila.testing.cluster import Cluster
     from laila.testing.lab import Lab
     from laila.testing.result import TrialResult
 
 __all__ = [
     "ClientResult",
+    "Cluster",
     "Invocation",
     "Lab",
     "Model",
@@ -68,6 +70,7 @@ __all__ = [
 __getattr__ = lazy_names(
     __name__,
     {
+        ".cluster": "Cluster",
         ".lab": "Lab",
         ".result": "TrialResult",
         "laila.lab.checkers.rules": "Model OperationCall",

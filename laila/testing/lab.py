@@ -6,7 +6,7 @@ import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import replace
-from functools import partial
+from functools import cached_property, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -20,7 +20,7 @@ from laila.lab.report.run_folder import REPORT
 from laila.lab.run.client import Client, ObjectClient, describe_error
 from laila.lab.run.lab import ALREADY_RUNNING, LabController
 from laila.lab.run.manual import ManualActions
-from laila.lab.run.node import Node
+from laila.lab.run.node import Node, Nodes
 from laila.lab.run.plan import Plan, RunOptions, prepare_for_faults
 from laila.lab.run.rules.runner import WorkloadFactory, source_of
 from laila.lab.run.steps import Step
@@ -28,6 +28,7 @@ from laila.lab.run.system import system_of
 from laila.lab.topology import Topology
 from laila.lab.workloads.base import Workload
 from laila.testing import topologies
+from laila.testing.cluster import Cluster
 from laila.testing.result import TrialResult
 
 if TYPE_CHECKING:  # only a campaign needs the finder
@@ -173,8 +174,13 @@ class Lab:
 
     @property
     def nodes(self) -> dict[str, Node]:
-        """The nodes by name."""
-        return {name: Node(name, self) for name in self.topology.names}
+        """The nodes by name. Beside laila's nodes, these are the other services or pods of the topology."""
+        return Nodes(self)
+
+    @cached_property
+    def cluster(self) -> Cluster:
+        """The addresses of laila's nodes, and a credential for them. Raises BadConfig if the lab has none."""
+        return Cluster(self)
 
     @property
     def ports(self) -> set[tuple[str, int]]:
@@ -249,7 +255,8 @@ class Lab:
             time: The minimum duration of the trial in seconds. Defaults to 0, which injects each fault once.
             clients: The number of clients per workload and node. Defaults to 1, or to `RuleBasedWorkload.clients`.
             clients_on: The nodes that get clients; faults may still hit every node. Defaults to the topology's
-                `clients_on`. Without either, a built-in workload runs on all nodes, and your own on none of them.
+                `clients_on`. Without either, a built-in workload runs on all nodes but your applications beside
+                laila's, and your own workload on none of them.
             duration: The duration in seconds of each fault without `for`. By default the topology decides.
             settle: Seconds for which the clients keep working after the last fault, after which every node must be
                 running. Defaults to 5.
@@ -436,6 +443,7 @@ class Lab:
         self._campaign_options = campaign
         self.controller.reset(name, command)
         self.runs = []
+        self.driver.take_client_hint()  # it belongs to the previous test
         self._defaults = defaults or Plan()
         self.manual.prepare(self._defaults.schedule() or ())
 

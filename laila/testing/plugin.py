@@ -1,4 +1,4 @@
-"""The pytest plugin: the `lab`, `nodes`, `faults` and `history` fixtures, two markers, and the `--lab-*` options.
+"""The pytest plugin: the fixtures `lab`, `nodes`, `cluster`, `faults` and `history`, two markers, and `--lab-*`.
 
 pytest loads it wherever laila-kit is installed, so it imports nothing else until a test requests a lab. Consecutive
 tests that need the same lab share it: it is restored between them, and replaced after a failure. Under pytest-xdist
@@ -28,6 +28,7 @@ if TYPE_CHECKING:
     from laila.lab.report.result import RunResult
     from laila.lab.run.node import Node
     from laila.lab.run.plan import Plan
+    from laila.testing.cluster import Cluster
     from laila.testing.lab import Lab
 
 _FAILED = pytest.StashKey[str]()
@@ -214,15 +215,25 @@ def _fit_error(report: pytest.TestReport) -> None:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_call(item: pytest.Item) -> Generator[None, None, None]:
-    """Check each verdict that the test has not read: a forgotten `.check()` must not pass."""
+    """Check each verdict that the test has not read: a forgotten `.check()` must not pass.
+
+    A failure also gets what the driver knows about its cause.
+    """
     __tracebackhide__ = True
-    yield
     lab = item.config.stash[_LABS].lab
-    runs = lab.runs if lab is not None else []
-    if getattr(item, "funcargs", {}).get("lab") is lab:
-        for result in runs:
+    is_used = getattr(item, "funcargs", {}).get("lab") is lab
+    if lab is None or not is_used:
+        yield
+        return
+    try:
+        yield
+        for result in lab.runs:
             if result.unread:
                 result.check()
+    except Exception as error:
+        if hint := lab.driver.take_client_hint():
+            error.add_note(hint)
+        raise
 
 
 @pytest.hookimpl(wrapper=True)
@@ -331,6 +342,12 @@ def lab(request: pytest.FixtureRequest) -> Iterator[Lab]:
 def nodes(lab: Lab) -> dict[str, Node]:
     """The nodes of the lab by name."""
     return lab.nodes
+
+
+@pytest.fixture
+def cluster(lab: Lab) -> Cluster:
+    """The addresses of the lab's laila nodes, and a credential for them. See `laila.testing.Cluster`."""
+    return lab.cluster
 
 
 @pytest.fixture

@@ -72,7 +72,7 @@ def from_toml(text: str, *, source: str = "topology", context: str = "") -> Topo
     """Parse a topology. Relative paths in it are relative to the file `source`.
 
     The key `system` is `generic`, `laila` or `FILE.py:CLASS`. Without it, the nodes are laila's unless the file has a
-    `[client]`, `[kubernetes]`, a node with a `command`, or services of which none runs laila. Raises BadConfig.
+    `[client]`, a node with a `command`, or services or pods of which none runs laila. Raises BadConfig.
     """
     table = topology_file.parse(text, source)
     if context and "kubernetes" in table:
@@ -112,7 +112,7 @@ def _kubernetes_setting(name: str) -> str:
 def _describes_own_nodes(table: Mapping[str, Any]) -> bool:
     nodes = table.get("nodes")
     commands = isinstance(nodes, list) and any(isinstance(node, dict) and "command" in node for node in nodes)
-    return commands or "client" in table or "kubernetes" in table
+    return commands or "client" in table or ("kubernetes" in table and not own.has_laila_pods(table))
 
 
 def _load_system(reference: str, directory: Path) -> System:

@@ -164,7 +164,10 @@ class Roles:
                 return "" if output else "no"
         except Exception as error:  # a node that is being broken may answer anything
             return f"{type(error).__name__}: {error}"[:200]
-        if output.code in _CANNOT_RUN or (output.code and _NOT_FOUND.search(output.stderr)):
+        is_missing = output.code in _CANNOT_RUN or (output.code and _NOT_FOUND.search(output.stderr))
+        if (
+            is_missing and not driver.topology.node(node).application
+        ):  # its image need not have the system's tools
             raise LabError(f"the command of the role {role} cannot run on {node}: {_failure(output)}")
         return _failure(output) if output.code else ""
 

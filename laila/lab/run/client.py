@@ -34,7 +34,7 @@ from laila.errors import LabError, LailaError
 from laila.lab.checkers.operations import FAIL, OK, UNKNOWN, Op
 from laila.lab.drivers.client_connection import BAD_ANSWER, DEAD, MARGIN, OperationResult, RemoteClient
 from laila.lab.history.client_errors import in_code
-from laila.lab.run.defects import Defects
+from laila.lab.run.defects import Defects, is_suspicious
 from laila.lab.run.pace import Pace
 from laila.lab.workloads import protocol
 from laila.lab.workloads.base import ClientId, Invocation, Script, Workload
@@ -59,6 +59,7 @@ class ClientResult:
             have.
         died: Set by the lab: why the client exited or hung, with the end of its stderr.
         node: The node that answered, if it is known.
+        suspicion: Set by the lab: the exception and its line, if it looks like a mistake in the client's code.
     """
 
     outcome: str
@@ -67,6 +68,7 @@ class ClientResult:
     invalid: str = ""
     died: str = ""
     node: str = ""
+    suspicion: str = ""
 
 
 def ok(value: Any = None, *, node: object = "") -> ClientResult:
@@ -280,6 +282,7 @@ class ObjectClient(Client):
         except BaseException as error:  # a user's client may raise anything
             unreachable = error is lookups.error
             returned = (fail if unreachable and not lookups.may_have_sent else unknown)(describe_error(error))
+            returned = with_suspicion(returned, error)
             self._connected = self._keeps_connections and not unreachable
         with self._lock:
             self._call = None
@@ -293,7 +296,9 @@ class ObjectClient(Client):
             self._holds_lock = invocation.op == "acquire" and returned.outcome == OK
         node = returned.node or (min(lookups.nodes) if len(lookups.nodes) == 1 else "")
         if returned.outcome != OK:
-            return ClientResult(returned.outcome, error=str(returned.error), node=node)
+            return ClientResult(
+                returned.outcome, error=str(returned.error), node=node, suspicion=returned.suspicion
+            )
         if protocol.is_method(invocation.op):
             return replace(returned, node=node)
         return _succeeded(invocation, protocol.result_from_value, returned.value, node)
@@ -316,17 +321,42 @@ def _answer_all(
         return cast("T", end.value)
 
 
+def involved(error: BaseException) -> Iterator[BaseException]:
+    """Yield an exception and those that it hides: the members of a group, and one whose cleanup has raised it."""
+    pending = [error]
+    seen = set()
+    while pending:
+        if id(current := pending.pop()) not in seen:
+            seen.add(id(current))
+            yield current
+            if isinstance(current, BaseExceptionGroup):
+                pending += current.exceptions
+            if current.__context__ is not None and not current.__suppress_context__:
+                pending.append(current.__context__)
+
+
+def with_suspicion(result: ClientResult, error: BaseException) -> ClientResult:
+    """Return the result of a call that has raised `error`, and say so if that looks like a mistake in its code."""
+    if not is_suspicious(involved(error)):
+        return result
+    return replace(result, suspicion=f"{type(error).__name__}: {error}{_location(error)}")
+
+
 def describe_error(error: BaseException) -> str:
     """Describe an exception from a user's client. For a bug in its code, add the last line run in its file."""
     text = f"{type(error).__name__}: {error}"
-    frames = list(traceback.walk_tb(error.__traceback__))[1:] if in_code(text) else []
+    return text + _location(error) if in_code(text) else text
+
+
+def _location(error: BaseException) -> str:
+    frames = list(traceback.walk_tb(error.__traceback__))[1:]
     locations = [
         (frame.f_code.co_filename, number)
         for frame, number in frames
         if not frame.f_globals.get("__name__", "").startswith(_CALLERS)
     ]
     own = [f" ({Path(file).name}, line {number})" for file, number in locations if file == locations[0][0]]
-    return text + "".join(own[-1:])
+    return "".join(own[-1:])
 
 
 def answer(invocation: Invocation, outcome: OperationResult) -> ClientResult:
@@ -556,6 +586,10 @@ class ClientProcess:
         elif reply.invalid or in_code(reply.error):
             self.defects.failed(
                 (self.workload.name, op.op), f"{op.op} by {client_id.name}: {reply.died or reply.error}"
+            )
+        elif reply.suspicion:
+            self.defects.suspect(
+                (self.workload.name, op.op), f"{op.op} by {client_id.name}: {reply.suspicion}"
             )
         self.refusal = (
             "" if op.ok or reply.died or reply.invalid else reply.error or "refused without a reason"

@@ -36,7 +36,7 @@ from laila.lab.report.run_folder import ENVIRONMENT, HISTORY, RESULT, SavedRun
 from laila.lab.run import fault_selection, persistent_labs, trial_steps
 from laila.lab.run.assertions import AssertionCollector
 from laila.lab.run.manual import ManualActions
-from laila.lab.run.node import Node
+from laila.lab.run.node import Node, Nodes
 from laila.lab.run.plan import Plan, RunOptions
 from laila.lab.run.progress import ProgressDisplay
 from laila.lab.run.signals import uninterruptible
@@ -127,7 +127,7 @@ class LabController:
     @property
     def nodes(self) -> dict[str, Node]:
         """The nodes by name."""
-        return {name: Node(name, self) for name in self.topology.names}
+        return Nodes(self)
 
     def fault(self, spec: str) -> AbstractContextManager[list[str]]:
         """Inject a fault for the duration of a block. See `laila.testing.Lab.fault`."""

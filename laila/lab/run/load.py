@@ -78,6 +78,7 @@ def under_load(
         make_exit_watch(context, faults),
         seed=context.rng.randrange(1 << 31),
         plan=Plan(settle=0.0, brief=True, during=begin),
+        client_nodes=context.topology.system_names,
         op_timeout=context.thresholds.op_timeout,
         progress_timeout=context.thresholds.heal_within,
         records_operations=False,
@@ -101,7 +102,7 @@ def under_load(
 
 def aimed_faults(context: StepContext, **callbacks: Any) -> FaultContext:
     """Return the context for the faults that a step injects itself. `callbacks` are those of `FaultContext`."""
-    return FaultContext(context.driver, context.names, context.rng, **callbacks)
+    return FaultContext(context.driver, context.topology.system_names, context.rng, **callbacks)
 
 
 def _violations(trial: Trial) -> list[Judgement]:

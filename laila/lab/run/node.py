@@ -10,6 +10,7 @@ from typing import Protocol
 from laila.lab.drivers.base import Driver
 from laila.lab.run.client import address_lookup
 from laila.lab.run.manual import ManualActions
+from laila.lab.topology import ComposeSpec, KubernetesSpec
 from laila.system.line_channel import Output
 
 
@@ -29,6 +30,36 @@ class LabOfNode(Protocol):
     def ports(self) -> set[tuple[str, int]]: ...
 
     def fault(self, spec: str) -> AbstractContextManager[list[str]]: ...
+
+
+class UnknownNode(KeyError):
+    """A test has asked for a node that the lab does not have."""
+
+    def __str__(self) -> str:
+        return str(self.args[0])  # KeyError would quote it
+
+
+class Nodes(dict[str, "Node"]):
+    """The nodes of a lab by name. The KeyError for any other name says which nodes there are, and why."""
+
+    def __init__(self, lab: LabOfNode) -> None:
+        self._topology = lab.driver.topology
+        super().__init__({name: Node(name, lab) for name in self._topology.names})
+
+    def __missing__(self, name: str) -> Node:
+        message = f"there is no node {name!r}; the nodes are {', '.join(self)}"
+        source = self._topology.source
+        if isinstance(source, KubernetesSpec):
+            message += (
+                ". A pod is named after its Deployment or StatefulSet, with a number, and is a node unless "
+                "`selector` or [[nodes]] leaves it out"
+            )
+        elif isinstance(source, ComposeSpec):
+            message += (
+                ". A service is no node if its profile is inactive, if it has no network of its own, if another one "
+                "waits for its end, or if [[nodes]] in a topology file leaves it out (docs/lab/drivers.md)"
+            )
+        raise UnknownNode(message)
 
 
 @dataclass(frozen=True, slots=True)

@@ -222,6 +222,8 @@ def plan_check(topology: Topology, trial: Plan | None = None) -> tuple[Topology,
     if plan is None and (defaults := system.defaults(topology)) is not None:
         plan = Plan(defaults.workloads, default_faults=defaults.faults, settle=defaults.settle)
     plan = (plan or Plan(trial=bool(topology.faults))).with_faults_of(topology)
+    if not _involves_applications(topology, plan):
+        topology = topology.without_applications()
     if not system.is_known(topology):
         return _defer_check(topology, plan, trial)
     topology = prepare_for_faults(system.for_check(topology), plan)
@@ -232,6 +234,17 @@ def plan_check(topology: Topology, trial: Plan | None = None) -> tuple[Topology,
         final_steps=(*plan.final_steps, *system.final_steps(topology)),
     )
     return topology, replace(plan, promises=_promises(topology, plan))
+
+
+def _involves_applications(topology: Topology, plan: Plan) -> bool:
+    """Whether a check runs a workload of the user's, or names an application. Otherwise it leaves them alone."""
+    has_own_workload = any(
+        not isinstance(workload, str) or user_code.is_reference(workload)
+        for workload in plan.workloads or topology.workloads
+    )
+    specs = [spec for turn in plan.schedule() or () for spec in turn]
+    targets = {name for spec in specs for group in spec.groups for name in group}
+    return has_own_workload or any(node.application and node.name in targets for node in topology.nodes)
 
 
 def _defer_check(topology: Topology, provisional: Plan, trial: Plan | None) -> tuple[Topology, Plan]:

@@ -77,6 +77,8 @@ class Trial:
     seed: int
     plan: Plan = field(default_factory=Plan)
     """The plan that sets the trial's times, its clients and its other options."""
+    client_nodes: Sequence[str] = ()
+    """The nodes that get clients unless the plan or the workload places them; by default all."""
     op_timeout: float = 5.0
     warmup: float = 1.0
     """How long the clients work before the first fault."""
@@ -130,6 +132,8 @@ class Trial:
 
     def __post_init__(self) -> None:
         self.pace = Pace(slows_down=self.plan.brief and bool(self.turns))
+        if self.plan.brief and self.turns:  # the faults of earlier trials may have left damage
+            self._defects.end_suspicion()
 
     def run(self) -> None:
         """Run the trial and judge its operations. Afterwards, raises an error if the trial proves nothing."""
@@ -185,6 +189,7 @@ class Trial:
     def fault_injected(self, record: FaultRecord) -> None:
         """Record a fault, scheduled or manual. Clients need not be served until its `healed` is set."""
         self.records.append(record)
+        self._defects.end_suspicion()
         self.pace.restart()
         note_fault(self.history, record)
 
@@ -230,7 +235,7 @@ class Trial:
     # -- clients
 
     def _make_clients(self) -> Iterator[ClientProcess]:
-        nodes = self.context.names
+        nodes = self.client_nodes or self.context.names
         common = (self._defects, self.alive, self.seed, self.history.began, self.op_timeout, self._over)
         for workload in self.workloads:
             for client_id in workload.client_ids(nodes, self.plan.clients_on, self.plan.clients):
@@ -342,6 +347,7 @@ class Trial:
         self.context.progress("running without faults")
         self._wait_for_progress("before any fault", began)
         time.sleep(0 if self.plan.brief else self.warmup)
+        self._defects.check()  # a rare operation may have had its first turn only now
         done = 0
         try:
             if self.plan.during is not None:

@@ -132,6 +132,8 @@ def _run_trial(plan: Plan, observer: Observer, key_suffix: str, context: StepCon
         exits = trial.exits.summary()
         if exits and not any(exit_.text in message for exit_ in trial.exits.exits):
             message += f"; {exits}"  # an exit is often the cause
+        if hint := context.driver.take_client_hint():
+            message += f"; {hint}"
         if isinstance(error, Unrecovered | CheckFailed):
             context.fail(message, getattr(error, "evidence", ()))
         raise LabError(message) from error
@@ -179,6 +181,7 @@ def _make_trial(context: StepContext, plan: Plan, key_suffix: str) -> Trial:
         make_exit_watch(context, fault_context),
         seed=context.rng.randrange(1 << 31),
         plan=plan,
+        client_nodes=topology.system_names,
         op_timeout=thresholds.op_timeout,
         min_operations=thresholds.min_operations,
         progress_timeout=max(PROGRESS_TIMEOUT, thresholds.heal_within, thresholds.ready_within),

@@ -177,6 +177,8 @@ class Topology:
         names = self.all_names
         if not 1 <= len(self.nodes) <= MAX_NODES:
             raise BadConfig(f"a topology must have 1 to {MAX_NODES} nodes, not {len(self.nodes)}")
+        if not self.system_names:
+            raise BadConfig(f"every node of {self.name!r} is an application; list those of the system too")
         if self.clients_outlive_nodes and not isinstance(self.source, KubernetesSpec):
             raise BadConfig(f"a client with where = {POD!r} needs a [kubernetes] table")
         if len(set(names)) != len(names):
@@ -248,6 +250,24 @@ class Topology:
         return tuple(node.name for node in self.nodes)
 
     @property
+    def system_names(self) -> tuple[str, ...]:
+        """The names of the nodes that are not applications."""
+        return tuple(node.name for node in self.nodes if not node.application)
+
+    def without_applications(self) -> Topology:
+        """Return the topology with only the system's nodes. A driver still starts the other services and pods."""
+        names = self.system_names
+        if len(names) == len(self.nodes):
+            return self
+        return dataclasses.replace(
+            self,
+            nodes=tuple(map(self.node, names)),
+            clients_on=tuple(name for name in self.clients_on if name in names),
+            keep_alive=tuple(name for name in self.keep_alive if name in names),
+            tls={name: identity for name, identity in self.tls.items() if name in names},
+        )
+
+    @property
     def test_name(self) -> str:
         """The name of the test's own process in schedules and histories: `test`, or `_test` if a node has that name."""
         return f"_{TEST}" if TEST in self.all_names else TEST
@@ -296,8 +316,9 @@ class Topology:
 
     @property
     def common_volume(self) -> VolumeSpec | None:
-        """The first volume without a size limit that every node mounts."""
-        return next((v for v in self.volumes if v.ordinary and all(map(v.mounted_by, self.names))), None)
+        """The first volume without a size limit that every node of the system mounts."""
+        names = self.system_names
+        return next((v for v in self.volumes if v.ordinary and all(map(v.mounted_by, names))), None)
 
     def directed_links(self) -> tuple[tuple[str, str], ...]:
         """Every ordered pair of nodes."""

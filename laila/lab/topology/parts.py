@@ -243,6 +243,8 @@ class NodeSpec:
     """The `host:port` that other nodes dial to reach this service; by default its name and first port."""
     label: str = ""
     """For an extra node, a few words that describe it in the report."""
+    application: bool = False
+    """Whether the node uses the system, and is no part of it. The system neither configures nor judges such a node."""
 
     def __post_init__(self) -> None:
         check_name("node", self.name)

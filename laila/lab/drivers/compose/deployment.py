@@ -59,7 +59,7 @@ class ComposeDeployment(Deployment):
 
     def entrances(self, ports: Mapping[str, int]) -> Sequence[Entrance]:
         """Return one entrance for each network that is needed to reach all nodes."""
-        networks = {name: _networks(self._nodes.get(name)) for name in self._driver.topology.names}
+        networks = {name: _networks(self._nodes.get(name)) for name in ports}
         remaining = [name for name in networks if networks[name]]
         entrances = []
         while remaining:

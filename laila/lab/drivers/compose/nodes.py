@@ -88,7 +88,8 @@ class NodeServices:
                     service["healthcheck"]["start_interval"] = "1s"
         for node in topology.extra_nodes:
             if service_of(topology, node.name) not in table["services"]:
-                self._add_service(table, node, table["services"][services[0]])
+                model = service_of(topology, topology.system_names[0])
+                self._add_service(table, node, table["services"][model])
         for node in topology.all_nodes:
             if node.command or node.environment or node.files:
                 self._configure(table, node)

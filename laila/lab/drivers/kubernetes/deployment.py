@@ -87,7 +87,7 @@ class PodDeployment(Deployment):
         ]
         if reason := self._pods.denied(needed):
             return [Entrance("a pod of its own", not_checked=reason)]
-        names = self._driver.topology.names
+        names = list(ports)
         cluster = self._cluster
         node_port = self._node_port(names[0], ports[names[0]])
         services = self._list("Services", cluster.core.list_namespaced_service)
@@ -130,7 +130,7 @@ class PodDeployment(Deployment):
         return LineChannel(self._helpers.spawn(pod, argv))
 
     def _create_application(self, labels: Mapping[str, str]) -> None:
-        name = self._driver.topology.names[0]
+        name = self._driver.topology.system_names[0]
         node = self._pods.get(name).spec
         container = self._container(name)
         users = (

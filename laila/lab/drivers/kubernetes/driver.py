@@ -262,6 +262,9 @@ class KubernetesDriver(Driver):
         require_state(self, name, ALIVE, "reach")
         return self._forwards.address(name, port)
 
+    def take_client_hint(self) -> str:
+        return self._forwards.take_hint()
+
     def exec(self, name: str, argv: Sequence[str], *, timeout: float = 30.0) -> Output:
         require_state(self, name, NodeState.RUNNING, "run a program on")
         return _exec(self.pods, name, argv, timeout)

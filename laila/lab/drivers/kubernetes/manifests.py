@@ -10,6 +10,7 @@ import re
 import shutil
 import tempfile
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import replace
 from typing import Any
 
 from laila.errors import BadConfig, LabError
@@ -21,7 +22,10 @@ from laila.system.line_channel import LocalProgram, run_to_end
 
 Object = dict[str, Any]
 Narrowing = Callable[[Sequence[Object], Sequence[Object]], Sequence[tuple[Object, str]]]
-"""Given the selected workloads and all objects, returns the workloads that run a system, each with its container."""
+"""Given the selected workloads and all objects, returns the workloads that run a system, each with its container.
+
+The others are its applications.
+"""
 DEFAULT_CONTAINER = "kubectl.kubernetes.io/default-container"
 NAMESPACE_NAME = "kubernetes.io/metadata.name"
 INSTALL_TIMEOUT = 600
@@ -113,11 +117,21 @@ class ClusterTools:
 
 def nodes_of(spec: KubernetesSpec, narrow: Narrowing | None = None) -> tuple[NodeSpec, ...]:
     """Return a node for each selected pod that the topology installs or attaches to. Raises BadConfig or LabError."""
+    return select_nodes(spec, _objects_of(spec), narrow)
+
+
+def runs_system(spec: KubernetesSpec, narrow: Narrowing) -> bool:
+    """Whether `narrow` finds its system among the selected workloads. Raises as `nodes_of` does."""
+    objects = _objects_of(spec)
+    with _reading("workload"):
+        return bool(narrow(_selected(spec, objects), objects))
+
+
+def _objects_of(spec: KubernetesSpec) -> list[Object]:
     if spec.attach:
-        return select_nodes(spec, _running_workloads(spec), narrow)
+        return _running_workloads(spec)
     tools = ClusterTools()
-    objects = tools.plain_objects(spec) + tools.chart_objects(spec, spec.namespace or "laila-lab")
-    return select_nodes(spec, objects, narrow)
+    return tools.plain_objects(spec) + tools.chart_objects(spec, spec.namespace or "laila-lab")
 
 
 def _running_workloads(spec: KubernetesSpec) -> list[Object]:
@@ -137,29 +151,45 @@ def select_nodes(
     spec: KubernetesSpec, objects: Sequence[Object], narrow: Narrowing | None = None
 ) -> tuple[NodeSpec, ...]:
     """Return a node for each pod of the StatefulSets and Deployments that the selector matches. Raises BadConfig."""
-    selected = []
-    seen = []
-    for workload in (resource for resource in objects if resource["kind"] in ("StatefulSet", "Deployment")):
-        with _reading(workload["kind"]):
-            labels = workload["spec"]["template"]["metadata"]["labels"]
-            seen.append(
-                f"{workload['metadata']['name']} ({','.join(f'{key}={labels[key]}' for key in labels)})"
-            )
-            if matches(spec.selector, labels):
-                selected.append(workload)
+    selected = _selected(spec, objects)
     with _reading("workload"):
         containers = (narrow and narrow(selected, objects)) or [(workload, "") for workload in selected]
     nodes: list[NodeSpec] = []
     for workload, container in containers:
         with _reading(workload["kind"]):
             nodes += _replicas(workload, spec.container or container)
+        selected.remove(workload)
+    applications: list[NodeSpec] = []
+    for workload in selected:
+        with _reading(workload["kind"]):
+            applications += (replace(node, application=True) for node in _replicas(workload, ""))
     if not nodes:
         where = f"the namespace {spec.attach}" if spec.attach else "the manifests"
         matching = f" that match {spec.selector!r}" if spec.selector else ""
+        seen = [_described(workload) for workload in _workloads(objects)]
         raise BadConfig(
             f"no StatefulSet or Deployment in {where} has pods{matching}; found: {', '.join(seen) or 'none'}"
         )
-    return tuple(nodes)
+    return (*nodes, *applications)
+
+
+def _workloads(objects: Sequence[Object]) -> list[Object]:
+    return [resource for resource in objects if resource["kind"] in ("StatefulSet", "Deployment")]
+
+
+def _selected(spec: KubernetesSpec, objects: Sequence[Object]) -> list[Object]:
+    return [workload for workload in _workloads(objects) if matches(spec.selector, _pod_labels(workload))]
+
+
+def _pod_labels(workload: Object) -> dict[str, str]:
+    with _reading(workload["kind"]):
+        return dict(workload["spec"]["template"]["metadata"]["labels"])
+
+
+def _described(workload: Object) -> str:
+    labels = ",".join(f"{key}={value}" for key, value in _pod_labels(workload).items())
+    with _reading(workload["kind"]):
+        return f"{workload['metadata']['name']} ({labels})"
 
 
 @contextlib.contextmanager

@@ -7,7 +7,7 @@ import functools
 import inspect
 import threading
 import traceback
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -17,7 +17,7 @@ from laila.lab.checkers.operations import OK
 from laila.lab.checkers.rules import MISTAKE, to_json
 from laila.lab.checkers.verdict import SOMETIMES
 from laila.lab.history.client_errors import in_code
-from laila.lab.run.client import ClientResult, describe_error, fail, ok, unknown
+from laila.lab.run.client import ClientResult, describe_error, fail, involved, ok, unknown, with_suspicion
 from laila.lab.run.rules.definition import ClientState, RuleBasedWorkload, current_client
 from laila.lab.workloads.base import Invocation
 
@@ -63,17 +63,19 @@ class MethodClient:
                 state.connected = True
         except Exception as error:  # the operation itself has not begun
             if invocation.op != SETUP:  # which may create what `connect` needs
-                return fail(describe_error(error))
+                return with_suspicion(fail(describe_error(error)), error)
         method = getattr(workload, invocation.op.removesuffix("()"))
         try:
             returned = self._call(method, **invocation.fields)
         except BaseException as error:  # a user's method may raise anything
-            assertion = next(filter(_is_assertion, _involved(error)), None)
+            assertion = next(filter(_is_assertion, involved(error)), None)
             if assertion is not None and invocation.op not in (SETUP, TEARDOWN):
                 return ClientResult(OK, error=_message(assertion))
             self.close()
-            mistake = next((cause for cause in _involved(error) if _is_mistake(cause, method)), None)
-            return unknown(describe_error(error) if mistake is None else describe_error(mistake) + MISTAKE)
+            mistake = next((cause for cause in involved(error) if _is_mistake(cause, method)), None)
+            if mistake is not None:
+                return unknown(describe_error(mistake) + MISTAKE)
+            return with_suspicion(unknown(describe_error(error)), error)
         result = returned if isinstance(returned, ClientResult) else ok(returned)
         return result if invocation.key else replace(result, value=to_json(result.value))
 
@@ -90,26 +92,13 @@ class MethodClient:
 def _evaluation(kind: str, result: ClientResult) -> ClientResult:
     """Turn the result of a rule's method into whether the rule held."""
     if result.outcome != OK:
-        return fail(result.error)
+        # What a condition looks for may exist only after a fault.
+        return replace(fail(result.error), suspicion="" if kind == SOMETIMES else result.suspicion)
     if result.error:
         return ClientResult(OK, False, result.error)
     if result.value or (result.value is None and kind != SOMETIMES):
         return ok(True)
     return ClientResult(OK, False, f"it returned {result.value!r}")
-
-
-def _involved(error: BaseException) -> Iterator[BaseException]:
-    """Yield an exception and those that it hides: the members of a group, and one whose cleanup has raised it."""
-    pending = [error]
-    seen = set()
-    while pending:
-        if id(current := pending.pop()) not in seen:
-            seen.add(id(current))
-            yield current
-            if isinstance(current, BaseExceptionGroup):
-                pending += current.exceptions
-            if current.__context__ is not None and not current.__suppress_context__:
-                pending.append(current.__context__)
 
 
 def _is_mistake(error: BaseException, method: Any) -> bool:

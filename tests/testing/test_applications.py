@@ -1,0 +1,100 @@
+"""A compose file with laila's nodes and a service of the user's: one lab for both, and a check of laila alone."""
+
+import shutil
+import urllib.request
+from pathlib import Path
+
+import pytest
+
+import laila
+import laila.locks
+from laila.errors import BadConfig
+from laila.lab.run.plan import Plan, plan_check
+from laila.testing import Lab, topologies
+
+pytestmark = [pytest.mark.real, pytest.mark.container]
+
+LAILA_NODES = ("node1", "node2", "node3")
+COMPOSE = """
+include: [replicated.yaml]
+services:
+  shop:
+    image: ${LAILA_IMAGE:-laila-node:dev}
+    entrypoint: [python3, -m, http.server, "8000", --directory, /run/secrets]
+    healthcheck:
+      test: [CMD, python3, -Sc, "import socket; socket.create_connection(('localhost', 8000))"]
+      interval: 1s
+    networks: [peers, default]
+    ports: ["8000"]
+    secrets: [{source: laila_write_credential, target: credential}]
+"""
+
+
+@pytest.fixture
+def file(tmp_path):
+    folder = shutil.copytree(Path(__file__).parents[2] / "compose", tmp_path / "compose")
+    (folder / "compose.yaml").write_text(COMPOSE)
+    return folder / "compose.yaml"
+
+
+def test_a_check_leaves_the_application_alone_unless_it_is_named(file):
+    topology = topologies.load(str(file))
+    assert topology.names == (*LAILA_NODES, "shop")
+    assert plan_check(topology)[0].names == LAILA_NODES
+    assert plan_check(topology, Plan(faults="kill"))[0].names == LAILA_NODES
+    assert plan_check(topology, Plan(faults="kill@shop"))[0].names == topology.names
+    assert plan_check(topology, Plan(workloads=("rules.py:Shop",)))[0].names == topology.names
+
+
+def test_a_listed_service_that_does_not_run_laila_is_an_application(file):
+    def load(*names):
+        listed = "".join(f'[[nodes]]\nname = "{name}"\n' for name in names)
+        return topologies.from_toml(f'compose = "{file}"\n{listed}')
+
+    assert load("shop", *LAILA_NODES).system_names == LAILA_NODES
+    assert load(*LAILA_NODES).names == LAILA_NODES
+    with pytest.raises(BadConfig, match="an application must be a service"):
+        topologies.from_toml('[[nodes]]\nname = "a"\napplication = true')
+
+
+@pytest.mark.long
+def test_a_test_reaches_its_service_and_the_cluster(file, tmp_path):
+    with Lab.start(str(file), out=tmp_path) as lab:
+        shop = lab.nodes["shop"]
+        cluster = lab.cluster
+        with pytest.raises(
+            KeyError, match="no node 'sohp'; the nodes are node1, node2, node3, shop. A service is"
+        ):
+            lab.nodes["sohp"]
+        assert tuple(cluster.nodes) == LAILA_NODES
+
+        shop.kill()
+        shop.start()
+        with urllib.request.urlopen(f"http://{shop.address(8000)}/credential", timeout=30) as reply:
+            assert reply.read().decode().strip() == cluster.credential
+        with lab.fault("isolate@shop") as (proof,):
+            assert "shop" in proof
+
+        with laila.Policy() as policy, laila.using(policy):
+            peer = laila.add_peer(cluster.peer_address, cluster.credential)
+            assert laila.keys(policy=peer).data == []
+            with laila.ReplicatedStore(cluster.store_address, secret=cluster.credential) as store:
+                assert store.names() == []
+            with laila.SharedArtifactStore(
+                cluster.address, tmp_path / "cache", secret=cluster.credential
+            ) as store:
+                with store.edit("orders", create=True) as orders:
+                    orders.add_text("one")
+                assert store.names() == ["orders"]
+            with (
+                laila.locks.connect(cluster.address, secret=cluster.credential) as locks,
+                locks.lock("stock"),
+            ):
+                pass
+
+        result = lab.run(
+            "register:pause=0.05", faults="pause@shop:for=0.2+pause@leader:for=0.2", settle=0
+        ).check()
+        paused = {node for fault in result.faults for node in fault["nodes"]}
+        assert len(paused) == 2
+        assert "shop" in paused
