@@ -64,9 +64,10 @@ RUN /pip/bin/pip --python /opt/laila/bin/python install --no-index --no-compile 
 FROM packages AS laila
 ARG SETTLE
 COPY pyproject.toml README.md* LICENSE* /src/
-COPY images /src/images
 COPY laila /src/laila
-RUN /pip/bin/pip wheel --disable-pip-version-check --no-deps --no-build-isolation -w /own /src && \
+# A node builds no images and writes no projects, but pyproject.toml expects these folders.
+RUN mkdir /src/images /src/compose /src/k8s && \
+    /pip/bin/pip wheel --disable-pip-version-check --no-deps --no-build-isolation -w /own /src && \
     /pip/bin/pip --python /opt/laila/bin/python install --no-index --no-deps --no-compile --root /out --find-links /own laila-kit && \
     /opt/laila/bin/python -m compileall -q --invalidation-mode unchecked-hash -s /out /out/opt/laila/lib && \
     python3 -c "$SETTLE" /out/opt/laila

@@ -22,6 +22,7 @@ from laila.system import startup
 
 EPILOG = """\
 examples:
+  laila init                                          start a project with a cluster and a test
   laila secret new > secret && chmod 600 secret       generate the secret that all nodes share
   laila node --name n1 --secret-file secret           run a node
   laila status                                        show the state of the node on this machine
@@ -33,6 +34,7 @@ Every command has its own --help with examples, and --json for scripts.
 
 # name -> (module.command, one line of help); a module is imported only for its own command
 COMMANDS = {
+    "init": ("laila.cli.init.init", "start a project: a cluster, an example service and its test"),
     "node": ("laila.cli.node.node", "run a node until it is stopped"),
     "secret": ("laila.cli.secret.GROUP", "generate or rotate the secret that nodes share"),
     "id": ("laila.cli.identity.node_id", "print the node id of a key, for access rules"),

@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from pathlib import Path
 
 from laila.errors import BadConfig
 from laila.lab.topology import KubernetesSpec, NodeSpec, Topology
 from laila.peering.limits import Limits
+from laila.system.files.shipped import CHART
 
-CHART = Path(__file__).parents[2] / "k8s" / "chart"
-"""The directory of the Helm chart, which is part of the sources, not of the package."""
 RELEASE = "laila"
 DEAD_AFTER = Limits().dead_after
 """A node's default `dead_after` in seconds, which pods have because the lab does not configure them."""
@@ -18,11 +16,6 @@ DEAD_AFTER = Limits().dead_after
 
 def from_chart(topology: Topology) -> Topology:
     """Return a built-in topology whose nodes are the chart's pods, `laila-0` and so on. Raises BadConfig."""
-    if not CHART.is_dir():
-        raise BadConfig(
-            f"on Kubernetes, {topology.name} needs a chart, which the package does not include; write a topology file "
-            'with system = "laila" and the published `chart` in [kubernetes]'
-        )
     if any(volume.networked for volume in topology.volumes):
         raise BadConfig("on Kubernetes the shared volume comes from the default storage class; omit --volume")
     count = len(topology.nodes)

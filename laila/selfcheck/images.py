@@ -18,7 +18,8 @@ from pathlib import Path
 
 from laila.errors import LabError
 from laila.lab.remote import supervisor
-from laila.lab.topology.image_recipe import IMAGES, PACKAGE, TAG, ImageRecipe, source_files
+from laila.lab.topology.image_recipe import TAG, ImageRecipe, source_files
+from laila.system.files.shipped import IMAGES, PACKAGE
 
 _NODE_SOURCES = (PACKAGE, IMAGES / "node")
 _PIP_SETTINGS = ("index-url", "extra-index-url", "trusted-host", "proxy", "timeout")
@@ -98,7 +99,6 @@ def _write_node_context(context: Path) -> Sequence[str]:
         copy = context / "laila" / file.relative_to(PACKAGE)
         copy.parent.mkdir(parents=True, exist_ok=True)
         shutil.copyfile(file, copy)
-    (context / "images").mkdir()  # a node builds no images, but the Dockerfile expects a whole project
     (context / "pyproject.toml").write_text(_pyproject(), encoding="utf-8")
     (context / ".dockerignore").write_text("pip.conf\n", encoding="utf-8")
     return pip_secrets(context)

@@ -44,10 +44,9 @@ from laila.selfcheck.services import node_services, node_workloads
 from laila.selfcheck.short_checks import SHORT_DEAD_AFTER, DeploymentSystem, PromisesSystem
 from laila.selfcheck.stateless.system import KINDS, stateless
 from laila.selfcheck.system import STRANGER, LailaSystem
+from laila.system.files.shipped import COMPOSE
 from laila.system.tables import build
 
-COMPOSE_DIRECTORY = Path(__file__).parents[2] / "compose"
-"""laila's compose files. They are part of the sources, not of the package."""
 _DEFAULT_IMAGE = "laila-node:dev"
 """The image of the compose files, unless LAILA_IMAGE names another."""
 _LAILA_KEYS = frozenset(field.name for field in dataclasses.fields(LailaNode))
@@ -95,7 +94,7 @@ def _mesh(name: str, count: int, settings: LailaNode, *volumes: VolumeSpec) -> T
         raise BadConfig(f"--nodes must be 2 to {MAX_NODES}, not {count}")
     nodes = tuple(NodeSpec(f"node{number}") for number in range(1, count + 1))
     system = LailaSystem(default=settings, stranger=_STRANGER)
-    template = str(COMPOSE_DIRECTORY / f"{name}.yaml")
+    template = str(COMPOSE / f"{name}.yaml")
     return Topology(name, nodes, volumes=volumes, system=system, source=Commands(template)).completed()
 
 

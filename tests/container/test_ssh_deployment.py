@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from laila.system.files.shipped import FOLDERS
 from laila.system.secret import read_secrets
 from tests.support import pages
 from tests.support.ssh_machines import Machine, appended, machines
@@ -132,7 +133,7 @@ def closed(host: Machine) -> Iterator[None]:
 
 def build(operator: Operator) -> None:
     """Build in a copy of the checkout, whose environment is already set up."""
-    for name in ("laila", "images"):
+    for name in ("laila", *FOLDERS):
         shutil.copytree(
             pages.ROOT / name, operator.folder / name, ignore=shutil.ignore_patterns("__pycache__")
         )

@@ -7,26 +7,21 @@ import os
 import re
 import shutil
 import subprocess
-import sys
 import tempfile
 import uuid
-import venv
-import zipfile
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
-from importlib import metadata
-from importlib.util import cache_from_source
 from pathlib import Path
 from typing import Any
 
 import pytest
-from packaging.requirements import Requirement
 
 from laila.finder.campaign.saved_schedules import SavedSchedules
 from laila.lab.drivers.docker.images import ImageBuilder
 from laila.selfcheck.images import NODE
 from tests.support import pages
 from tests.support.pages import ROOT
+from tests.support.wheels import build_wheel, install
 
 pytestmark = pytest.mark.container
 NOBODY = 65534
@@ -40,47 +35,6 @@ class Client(test_app.Client):
 """
 
 
-def build_wheel(directory: Path) -> Path:
-    for name in ("laila", "images"):
-        shutil.copytree(ROOT / name, directory / name, ignore=shutil.ignore_patterns("__pycache__"))
-    for name in ("pyproject.toml", "README.md", "LICENSE"):
-        shutil.copy(ROOT / name, directory)
-    build = "from setuptools import build_meta; build_meta.build_wheel('dist')"
-    subprocess.run([sys.executable, "-c", build], cwd=directory, check=True, capture_output=True, timeout=300)
-    (wheel,) = (directory / "dist").iterdir()
-    assert wheel.name.endswith("-py3-none-any.whl")
-    return wheel
-
-
-def with_requirements(name: str, extra: str = "") -> Iterator[str]:
-    yield name
-    for requirement in map(Requirement, metadata.requires(name) or ()):
-        if requirement.marker is None or requirement.marker.evaluate({"extra": extra}):
-            yield from with_requirements(requirement.name)
-
-
-def install(wheel: Path, environment: Path) -> None:
-    """Like `pip install 'WHEEL[lab]' pytest`, but the requirements and all bytecode are copied from here."""
-    venv.create(environment, symlinks=True)
-    (site,) = environment.glob("lib/python*/site-packages")
-    with zipfile.ZipFile(wheel) as archive:
-        archive.extractall(site)
-    for module in site.glob("laila/**/*.py"):
-        source = ROOT / module.relative_to(site)
-        if (bytecode := Path(cache_from_source(source))).exists():
-            shutil.copystat(source, module)  # bytecode is valid for a size and a modification time
-            (module.parent / "__pycache__").mkdir(exist_ok=True)
-            shutil.copy(bytecode, module.parent / "__pycache__")
-    names = {*with_requirements("laila-kit", "lab"), *with_requirements("pytest")} - {"laila-kit"}
-    entries = {
-        distribution.locate_file(file.parts[0])
-        for distribution in map(metadata.distribution, names)
-        for file in distribution.files
-        if file.parts[0] not in ("..", "__pycache__")
-    }
-    subprocess.run(["cp", "-RpL", *entries, site], check=True, timeout=300)
-
-
 @dataclass
 class User:
     home: Path
@@ -88,12 +42,14 @@ class User:
     base: str
     engine: Any
 
-    def run(self, *arguments: str) -> subprocess.CompletedProcess[str]:
-        """Run `python -m` with these arguments, which must succeed."""
+    def run(self, script: str, folder: str = ".", *, code: int = 0) -> subprocess.CompletedProcess[str]:
+        """Run shell commands in a folder of the home directory, which they must leave with this exit code."""
         inherited = re.compile(r"PATH|PIP_.*|.*_PROXY|SSL_CERT_FILE|LAILA_LAB_SETTLE", re.IGNORECASE)
         environment = {name: value for name, value in os.environ.items() if inherited.fullmatch(name)}
         environment |= {
             "HOME": str(self.home),
+            "PATH": f"{self.home}/venv/bin:{os.environ['PATH']}",
+            "COMPOSE_PROJECT_NAME": self.tag,
             "DOCKER_HOST": self.engine.endpoint.host,
             "LAILA_IMAGE_TAG": self.tag,
             "PYTHON_IMAGE": self.base,
@@ -102,11 +58,11 @@ class User:
             environment["LAILA_BASE_IMAGE"] = self.base
         docker_group = Path(self.engine.endpoint.socket).stat().st_gid
         identity = {} if os.geteuid() else {"user": NOBODY, "group": NOBODY, "extra_groups": [docker_group]}
-        argv = [self.home / "venv/bin/python", "-m", *arguments]
+        argv = ["bash", "-ec", f"mkdir -p {folder}; cd {folder}\n{script}"]
         result = subprocess.run(
             argv, cwd=self.home, env=environment, capture_output=True, text=True, timeout=900, **identity
         )
-        assert result.returncode == 0, result.stdout + result.stderr
+        assert result.returncode == code, result.stdout + result.stderr
         return result
 
 
@@ -116,7 +72,7 @@ def user(engine: Any, base_image: str, tmp_path_factory: pytest.TempPathFactory)
     tag = f"test-{uuid.uuid4().hex[:8]}"
     with tempfile.TemporaryDirectory(prefix="laila-user-") as directory:  # pytest's own are closed to others
         home = Path(directory)
-        install(build_wheel(tmp_path_factory.mktemp("wheel")), home / "venv")
+        install(build_wheel(tmp_path_factory.mktemp("wheel")), home / "venv", "lab")
         for file in (ROOT / "docs/examples/keyvalue").glob("[!.]*.*"):
             shutil.copy(file, home)
         if os.geteuid() == 0:
@@ -129,7 +85,11 @@ def user(engine: Any, base_image: str, tmp_path_factory: pytest.TempPathFactory)
 
 def test_the_readmes_test_passes_as_a_campaign(user: User) -> None:
     """A campaign includes the trial as it is written, and a trial has each of its faults however short it is."""
-    (block,) = (block for block in pages.blocks("README.md") if block.section == "Test your own system")
+    (block,) = (
+        block
+        for block in pages.blocks("README.md")
+        if block.section == "Test your own system" and block.language == "python"
+    )
     test = block.text.replace("time=20", "time=1")
     (user.home / "test_readme.py").write_text(PRELUDE + test)
     compose = user.home / "compose.yaml"  # each health check costs 0.1 s of processor time
@@ -139,18 +99,64 @@ def test_the_readmes_test_passes_as_a_campaign(user: User) -> None:
     saved.add("drop-request@east/leader")
     (user.home / "lab-runs").chmod(0o777)
     saved.path.chmod(0o644)
-    options = "--lab-campaign=0.001", "--lab-allow-incomplete", "--lab-evidence=all"
-    result = user.run("pytest", "--assert=plain", "test_readme.py", *options)
+    options = "--lab-campaign=0.001 --lab-allow-incomplete --lab-evidence=all"
+    result = user.run(f"pytest --assert=plain test_readme.py {options}")
     assert result.stderr.count(f"building the image laila-faults:{user.tag}") == 1
     (report,) = user.home.glob("lab-runs/*campaign*/result.json")
     kinds = {re.split("[:@]", fault["spec"])[0] for fault in json.loads(report.read_bytes())["faults"]}
     assert kinds == {"partition", "pause", "drop-request"}, result.stdout
 
 
-@pytest.mark.thorough
-def test_the_node_image_is_built_from_the_installed_package(user: User) -> None:
-    result = user.run("laila.cli.main", "lab", "up", "--nodes=2")
-    user.run("laila.cli.main", "lab", "down")
-    assert f"building the image laila-node:{user.tag}" in result.stderr
+@pytest.mark.long
+def test_a_new_project_is_green_and_with_the_readmes_line_broken_red(user: User) -> None:
+    """Both projects run at once, so two workers of xdist also miss the node's image at the same time."""
+    user.run("laila init green; laila init red", "new")
+    assert len(list(user.home.glob("new/green/laila-cluster/*.whl"))) == 1, "the CI job installs it"
+    good, bad = re.findall(r"change `(.*?)` to `(.*?)`", (user.home / "new/red/README.md").read_text())[0]
+    service = user.home / "new/red/tickets.py"
+    service.write_text(service.read_text().replace(good, bad))
+
+    result = user.run("pytest -n 2 --assert=plain --import-mode=importlib -rA", "new", code=1)
+    assert "PASSED green/test_tickets.py" in result.stdout, result.stdout
+    assert "FAILED red/test_tickets.py" in result.stdout
+    assert re.search(r"ticket \d+ was sold twice", result.stdout)
     built = replace(NODE, name=f"laila-node:{user.tag}")
     assert ImageBuilder(user.engine).is_current(built), "the wheel has the same files as the checkout"
+
+    result = user.run("DOCKER_HOST=unix:///no/engine pytest --assert=plain", "new/green", code=1)
+    assert re.search(
+        r"^cannot start the lab: no container engine answers .*; start one$", result.stdout, re.M
+    )
+
+
+@pytest.mark.thorough
+def test_the_tutorial(user: User) -> None:
+    def follow(section: str) -> str:
+        blocks = [one for one in pages.blocks("docs/tutorial.md") if one.section == section]
+        script = ""
+        for block in (one for one in blocks if one.mark == "run by"):
+            if block.language == "python":
+                script += f"cat >test_pause.py <<'PYTHON'\n{block.text}PYTHON\n"
+            else:
+                script += block.text.replace("# exit code 1", "&& exit 1")
+        return user.run(script, "tutorial").stdout
+
+    assert "pytest test_tickets.py" in follow("Start a project")
+    assert "1 passed" in follow("Run the test")
+    assert "was sold twice" in follow("Break the service")
+    assert "1 passed" in follow("Write a test of your own")
+    assert follow("Check the cluster").count(" OK ") == 3
+    try:
+        assert follow("Deploy") == "1\n"
+        user.run("docker compose up --detach --wait; laila secret rotate --compose", "tutorial")
+        assert follow("Deploy") == "2\n", "the service has followed the rotation"
+    finally:
+        user.run("docker compose down --volumes", "tutorial")
+
+
+@pytest.mark.thorough
+def test_laila_beside_a_compose_file_of_the_user(user: User) -> None:
+    """The test also passes in a clone, which has no secret."""
+    own = {"services": {"app": {"image": user.base, "command": ["python3", "-m", "http.server"]}}}
+    user.run(f"echo '{json.dumps(own)}' >docker-compose.yml; laila init; rm laila-cluster/*.txt", "existing")
+    assert "1 passed" in user.run("pytest", "existing").stdout

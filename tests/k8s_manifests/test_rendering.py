@@ -23,6 +23,8 @@ from rendering import (
     template,
 )
 
+from laila.cli.main import main
+
 pytestmark = pytest.mark.real
 
 VERSIONS = ("1.27", "1.36")
@@ -118,6 +120,21 @@ def test_the_job_of_workers_is_valid_and_reaches_the_nodes_of_the_chart() -> Non
     ]["env"]
     assert admits(policy, "ingress", namespace, pod["metadata"]["labels"], port["port"], namespace)
     assert pod["spec"]["securityContext"] == chart.pod["securityContext"]
+
+
+def test_the_project_of_laila_init_is_valid_and_reaches_the_nodes_of_its_chart(tmp_path: Path) -> None:
+    assert main(["init", "--kubernetes", str(tmp_path)]) == 0
+    values = yaml.safe_load((tmp_path / "laila-cluster/values.yaml").read_text())
+    chart = template(values, chart=tmp_path / "laila-cluster/chart")
+    assert chart.things == template(values).things
+    project = Manifests(render(tmp_path))
+    for thing in project.things:
+        validate(thing, VERSIONS[0])
+    pod = project.one("Deployment")["spec"]["template"]
+    assert pod["spec"]["containers"][0]["image"] == chart.node["image"]
+    namespace = {"kubernetes.io/metadata.name": NAMESPACE}
+    policy = chart.one("NetworkPolicy")["spec"]
+    assert admits(policy, "ingress", namespace, pod["metadata"]["labels"], 7400, namespace)
 
 
 def test_the_namespace_admits_restricted_pods_only() -> None:

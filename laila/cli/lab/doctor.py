@@ -10,7 +10,6 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, suppress
 from dataclasses import asdict, dataclass, replace
 from importlib import util
-from pathlib import Path
 
 from laila.cli.lab.output import print_result
 from laila.errors import LailaError
@@ -174,5 +173,5 @@ def _mark(fine: bool | None) -> str:
 
 def _has_compose_project(source: Source) -> bool:
     if isinstance(source, Commands):
-        return Path(source.compose_template).is_file()
+        return bool(source.compose_template)
     return isinstance(source, ComposeSpec)

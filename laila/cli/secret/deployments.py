@@ -246,7 +246,11 @@ class ComposeDeployment(DeployedNodes):
         raise BadConfig(f"{file} in {node} is not mounted from this machine; define the secret with `file:`")
 
     def credentials(self) -> Sequence[SecretCopy]:
-        files = (Path(directory, f"{name}.txt") for directory in self._directories for name in _CREDENTIALS)
+        # `laila init` keeps them with the secret, in a folder of the project.
+        sources = [Path(mount["Source"]) for mounts in self._mounts.values() for mount in mounts]
+        folders = {source.parent for source in sources if str(source.parent.parent) in self._directories}
+        directories = sorted({*map(Path, self._directories), *folders})
+        files = (directory / f"{name}.txt" for directory in directories for name in _CREDENTIALS)
         return [LocalSecretFile(file.resolve()) for file in files if file.is_file()]
 
 

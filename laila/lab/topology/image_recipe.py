@@ -8,12 +8,10 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from laila.system.files.shipped import FOLDERS, PACKAGE
+
 TAG = os.environ.get("LAILA_IMAGE_TAG") or "dev"
 """The tag of the images that the lab builds. Installations with different tags can share an engine."""
-PACKAGE = Path(__file__).parents[2]
-_IN_WHEEL = PACKAGE / "images"
-IMAGES = _IN_WHEEL if (_IN_WHEEL / "faults").is_dir() else PACKAGE.parent / "images"
-"""The folders with the Dockerfiles. A checkout has them beside the package, and the wheel inside it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,9 +43,9 @@ class ImageRecipe:
 def source_files(directory: Path) -> list[Path]:
     """Return the files below a directory in a fixed order, without bytecode and hidden files.
 
-    The package has the same files in a wheel as in a checkout: its images are left out.
+    The package has the same files in a wheel as in a checkout: the folders that the wheel adds are left out.
     """
     files = (file for file in directory.rglob("[!.]*") if file.parent.name != "__pycache__")
     if directory == PACKAGE:
-        files = (file for file in files if not file.is_relative_to(_IN_WHEEL))
+        files = (file for file in files if file.relative_to(PACKAGE).parts[0] not in FOLDERS)
     return sorted(filter(Path.is_file, files))

@@ -32,7 +32,7 @@ from laila.lab.drivers.process_id import ProcessId
 from laila.lab.faults.requests.base import RequestFault
 from laila.lab.run import fault_selection, persistent_labs
 from laila.lab.run.plan import Plan
-from laila.lab.topology import ComposeSpec, HostSpec, NodeSpec, Topology
+from laila.lab.topology import Commands, ComposeSpec, HostSpec, NodeSpec, Topology
 from laila.selfcheck.status import node_status
 from laila.selfcheck.topologies import replicated, shared_volume
 from laila.testing.lab import Lab
@@ -290,13 +290,9 @@ def test_doctor_ends_with_2_where_no_driver_can_have_the_nodes(
     assert "does not support glusterfs volumes" in findings(done, "driver")["process"]["detail"]
 
 
-def test_doctor_asks_for_a_topology_where_laila_has_no_compose_files(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """As after `pip install`."""
-    monkeypatch.setattr("laila.selfcheck.topologies.COMPOSE_DIRECTORY", tmp_path / "none")
+def test_doctor_asks_for_a_topology_where_laila_has_no_compose_file(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("laila.lab.drivers.DRIVERS", {"compose": ""})
-    (found,) = doctor._drivers(replicated())
+    (found,) = doctor._drivers(replace(replicated(), source=Commands()))
     assert (found.fine, found.remedy.endswith("laila lab doctor compose.yaml")) == (None, True)
 
 

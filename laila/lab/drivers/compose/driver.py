@@ -52,7 +52,7 @@ def check(topology: Topology) -> None:
         read_services(compose_files(topology), topology)
     images = () if topology.source.defines_nodes else topology.images
     if reason := engine.unavailable_reason(*images, buildable=topology.image_recipes):
-        raise LabError(f"the compose driver cannot work here: {reason}")
+        raise LabError(reason)
 
 
 class ComposeDriver(Driver):

@@ -43,11 +43,6 @@ def compose_files(topology: Topology) -> tuple[str, ...]:
     template = topology.source.compose_template if isinstance(topology.source, Commands) else ""
     if not template:
         raise BadConfig(f'the topology {topology.name!r} names no compose file: add `compose = "FILE"` to it')
-    if not Path(template).is_file():
-        raise BadConfig(
-            f"{template} does not exist: it comes with the sources, not with the package; name a "
-            'compose file in a topology file with `compose = "FILE"`'
-        )
     return (template,)
 
 
@@ -82,10 +77,10 @@ class NodeServices:
         services = [service_of(topology, name) for name in topology.names]
         if not project_of(topology).files:
             table = compose_file.without(table, set(table["services"]) - set(services))
-            for service in table["services"].values():
-                # A template has no start_interval, so that every engine accepts it.
-                if "healthcheck" in service:
-                    service["healthcheck"]["start_interval"] = "1s"
+        for service in table["services"].values():
+            # Docker checks a starting container only every 5 s. Files rarely say otherwise, as old engines refuse it.
+            if "start_period" in (service.get("healthcheck") or {}):
+                service["healthcheck"].setdefault("start_interval", "1s")
         for node in topology.extra_nodes:
             if service_of(topology, node.name) not in table["services"]:
                 model = service_of(topology, topology.system_names[0])

@@ -26,7 +26,7 @@ from typing import Any
 
 from laila.lab.drivers.compose.file import PROJECT_LABEL, Table, is_fixed, own_names
 from laila.lab.drivers.docker.engine import RUN_LABEL
-from laila.lab.topology.image_recipe import PACKAGE
+from laila.system.files.shipped import PACKAGE
 
 _HOST_NAMES = (
     "host-gateway",

@@ -44,7 +44,7 @@ def connect(timeout: int = 60, endpoint: EngineEndpoint | None = None) -> Any:
         return _client(docker, endpoint, timeout)
     except Exception as error:  # the SDK lets errors of requests and urllib3 through
         reason = f"{endpoint}: {getattr(error, 'strerror', None) or error_summary(error)}"
-        remedy = "start one, such as Docker Desktop" if IS_MACOS else "start one, or use --driver process"
+        remedy = "start one, such as Docker Desktop" if IS_MACOS else "start one"
         raise LabError(f"no container engine answers ({reason}); {remedy}") from error
 
 

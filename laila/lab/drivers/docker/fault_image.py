@@ -14,7 +14,8 @@ from pathlib import Path
 
 from laila.lab.remote import supervisor
 from laila.lab.remote.fault_agent.system import find_program
-from laila.lab.topology.image_recipe import IMAGES, TAG, ImageRecipe
+from laila.lab.topology.image_recipe import TAG, ImageRecipe
+from laila.system.files.shipped import IMAGES
 
 _FOLDER = IMAGES / "faults"
 

@@ -1,0 +1,75 @@
+"""`laila init`: write a project with a cluster, an example service, its test and a CI job.
+
+`project` decides what the files contain, and `folder` writes them. The nodes come from the shipped compose file or
+chart, and everything else from `templates/`.
+"""
+
+from __future__ import annotations
+
+import argparse
+import shlex
+from collections.abc import Iterator
+from importlib.util import find_spec
+from pathlib import Path
+
+from laila.cli.command import command, option
+from laila.cli.init import folder, project
+from laila.cli.output import print_result
+from laila.errors import BadConfig
+from laila.system.files.durable_files import reported
+
+_DESCRIPTION = """\
+Start a project: three nodes with their secret and credentials, an example service, a test of that
+service under faults, and a CI job. Nothing is asked, and no file is overwritten.
+
+If the folder has a compose file, laila is added beside it, in compose.laila.yaml. In a project that
+this command has written, such as a new clone, it only creates the missing secret and credentials."""
+
+
+@command(
+    _DESCRIPTION,
+    "examples:\n  laila init && pytest\n  laila init --kubernetes shop",
+    option("[DIRECTORY]=.", "the project's folder, which is created if necessary (default: the current one)"),
+    option("--kubernetes", "use the Helm chart and manifests instead of Docker Compose"),
+    json='print {"directory": "…", "created": ["…"], "notes": ["…"], "next": ["…"]}',
+)
+def init(arguments: argparse.Namespace) -> None:
+    directory = Path(arguments.directory)
+    with reported(f"write a project in {directory}"):
+        existing = project.platform_of(directory)
+        requested = project.KUBERNETES if arguments.kubernetes else project.COMPOSE
+        if arguments.kubernetes and existing is project.COMPOSE:
+            raise BadConfig(f"{directory} already has a project for Compose; choose another folder")
+        platform = existing or requested
+        created = [] if existing else folder.write_files(directory, project.files(directory, platform))
+        created += folder.write_secrets(directory)
+    notes = list(_notes(directory))
+    commands = list(_next_commands(directory, platform))
+    result = {"directory": str(directory.absolute()), "created": created, "notes": notes, "next": commands}
+    print_result(arguments, result, "\n".join(_lines(created, notes, commands)))
+
+
+def _notes(directory: Path) -> Iterator[str]:
+    if not any((directory / project.CLUSTER).glob("*.whl")):
+        yield f"The CI job installs laila from {project.WHEEL}; copy the wheel there."
+
+
+def _next_commands(directory: Path, platform: project.Platform) -> Iterator[str]:
+    if not directory.samefile("."):
+        yield f"cd {shlex.quote(str(directory))}"
+    if not all(map(find_spec, platform.modules)):
+        yield f"pip install 'laila-kit[{platform.extras}]' pytest"
+    yield from platform.load_images
+    yield "pytest test_tickets.py"
+
+
+def _lines(created: list[str], notes: list[str], commands: list[str]) -> Iterator[str]:
+    chart = f"{project.CHART_COPY}/"
+    for name in sorted({chart if name.startswith(chart) else name for name in created}):
+        yield f"created {name}"
+    if not created:
+        yield "The project exists, and has its secret and credentials. Nothing was changed."
+    yield from notes
+    yield "\nNext, run:"
+    for line in commands:
+        yield f"  {line}"

@@ -1,0 +1,227 @@
+"""The files of a new project, by their paths in it. This module only reads."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass
+from importlib import metadata
+from pathlib import Path
+from urllib.parse import unquote, urlsplit
+
+from laila.errors import BadConfig
+from laila.lab.topology.image_recipe import TAG
+from laila.system.files import shipped
+from laila.version import VERSION
+
+CLUSTER = "laila-cluster"
+"""The folder of the nodes, their secret and the credentials."""
+CHART_COPY = f"{CLUSTER}/chart"
+WHEEL = f"{CLUSTER}/laila_kit-{VERSION}-py3-none-any.whl"
+SECRET = f"{CLUSTER}/secret.txt"
+CREDENTIALS = {role: f"{CLUSTER}/{role}-credential.txt" for role in ("read", "write")}
+IGNORE_FILE = f"{CLUSTER}/.gitignore"
+"""The last of a project's files to be written, so a folder that has it is complete but for the secrets."""
+
+_TEMPLATES = Path(__file__).with_name("templates")
+_IMAGE = f"laila-node:{TAG}"
+_ADDED_COMPOSE_FILE = "compose.laila.yaml"
+_COMPOSE_NAMES = ("compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml")
+"""The files that compose finds by itself, in its order."""
+_OVERRIDE_NAMES = [
+    f"{stem}.override.{end}" for stem in ("compose", "docker-compose") for end in ("yml", "yaml")
+]
+_OUR_KEYS = re.compile(r"^[ \t]+[\"']?(tickets|node[123]|peers)[\"']?:", re.MULTILINE)
+_NODES_HEADER = """\
+# laila's three nodes, each with a replica of the pool `cluster` on a volume of its own.
+#
+# The tests build their image, and so does `laila lab image node`. Set LAILA_IMAGE to use another one.
+# The containers read the secret and the credentials as another user, so the mode of this folder protects those.
+# The network `peers` is internal: the nodes publish no port on the host, and can reach only the containers on it.
+"""
+
+
+@dataclass(frozen=True, slots=True)
+class Platform:
+    """What runs the containers of a project."""
+
+    name: str
+    extras: str
+    """The extras of laila-kit that the test needs."""
+    modules: tuple[str, ...]
+    """The modules by which an installation of those extras and pytest is recognized."""
+    nodes: tuple[str, ...]
+    """The names of laila's nodes in the lab."""
+    copies: tuple[str, str]
+    """The names of the service's copies in the lab."""
+    load_images: tuple[str, ...] = ()
+    """The commands that must run before the first test."""
+
+
+COMPOSE = Platform(
+    "compose",
+    extras="lab",
+    modules=("pytest", "docker", "h11"),
+    nodes=("node1", "node2", "node3"),
+    copies=("tickets", "tickets-2"),
+)
+KUBERNETES = Platform(
+    "kubernetes",
+    extras="lab,kubernetes",
+    modules=(*COMPOSE.modules, "kubernetes"),
+    nodes=("laila-0", "laila-1", "laila-2"),
+    copies=("tickets-0", "tickets-1"),
+    load_images=(
+        "laila lab image node && laila lab image faults",
+        f"kind load docker-image {_IMAGE} laila-faults:{TAG}",
+    ),
+)
+
+
+def platform_of(directory: Path) -> Platform | None:
+    """Return the platform of the project that `laila init` has written in a folder, or None if there is none."""
+    if not (directory / IGNORE_FILE).exists():
+        return None
+    return KUBERNETES if (directory / CHART_COPY).exists() else COMPOSE
+
+
+def files(directory: Path, platform: Platform) -> dict[str, bytes]:
+    """Return the files for a folder, except for the secrets, in the order in which to write them. Raises BadConfig."""
+    if not shipped.CHART.is_dir():
+        raise BadConfig(
+            "a node's image has no compose files and no chart; run `laila init` from laila's wheel"
+        )
+    values = {
+        "IMAGE": _IMAGE,
+        "TAG": TAG,
+        "WHEEL": WHEEL,
+        "EXTRAS": platform.extras,
+        "FIRST_COPY": platform.copies[0],
+        "SECOND_COPY": platform.copies[1],
+        "NODES": ".".join(platform.nodes),
+    }
+    texts = _compose_files(directory, values) if platform is COMPOSE else _kubernetes_files(values)
+    texts["tickets.py"] = _render("tickets.py", values)
+    texts["test_tickets.py"] = _render("test_tickets.py", values)
+    if (directory / "README.md").exists() and not _has(directory / "README.md", texts["README.md"]):
+        texts["README.laila.md"] = texts.pop("README.md")
+    if not (directory / ".gitignore").exists():
+        texts[".gitignore"] = "__pycache__/\n.venv/\nlab-runs/\n"
+    contents = {name: text.encode() for name, text in texts.items()}
+    if wheel := _installed_wheel():
+        contents[WHEEL] = wheel.read_bytes()
+    contents[IGNORE_FILE] = b"*secret*.txt\n*-credential.txt\n"
+    return contents
+
+
+def _compose_files(directory: Path, common: Mapping[str, str]) -> dict[str, str]:
+    header = "# Your services, beside laila's nodes."
+    own = _users_compose_files(directory, _render("compose/compose.yaml", {**common, "HEADER": header}))
+    name = "compose.yaml"
+    compose = "docker compose"
+    if own:
+        name = _ADDED_COMPOSE_FILE
+        compose += "".join(f" -f {file}" for file in (*own, name))
+        header = (
+            f"# Adds laila's nodes and an example service to {own[0]}:\n#\n#   {compose} up\n#\n"
+            "# To connect your own service, name it below with the networks, secrets and environment of `tickets`."
+        )
+    values = {
+        **common,
+        "HEADER": header,
+        "COMPOSE": compose,
+        "COMPOSE_FILES": json.dumps([*own, name]),
+        "SERVICE_FILES": f"`{name}`",
+        "SETUP_STEPS": "",
+    }
+    return {
+        name: _render("compose/compose.yaml", values),
+        f"{CLUSTER}/compose.yaml": _nodes_compose_file(),
+        **_described(COMPOSE, values),
+    }
+
+
+def _users_compose_files(directory: Path, ours: str) -> list[str]:
+    """Return the files that `docker compose` reads in a folder, unless an interrupted `laila init` left them."""
+    main = [name for name in _COMPOSE_NAMES if (directory / name).is_file()]
+    if not main or _has(directory / main[0], ours):
+        return []
+    overrides = [name for name in _OVERRIDE_NAMES if (directory / name).is_file()]
+    names = [main[0], *overrides[:1]]
+    for name in names:
+        # Compose would merge the two definitions, or refuse them.
+        if taken := _OUR_KEYS.search((directory / name).read_text(encoding="utf-8", errors="replace")):
+            raise BadConfig(
+                f"{directory / name} already uses the name {taken[1]}, which laila's files need; nothing was written. "
+                "Run `laila init` in a new folder, and copy what you need"
+            )
+    return names
+
+
+def _nodes_compose_file() -> str:
+    """Return the shipped compose file, without what works only in a checkout or could clash with the user's names."""
+    text = (shipped.COMPOSE / "replicated.yaml").read_text(encoding="utf-8")
+    text = _NODES_HEADER + "\n" + text[text.index("x-node:") :]
+    for key in ("build", "app"):
+        text = re.sub(rf"^  {key}:.*\n(    .*\n)+", "", text, flags=re.MULTILINE)
+    text = text.replace("networks: [peers]", "networks: {peers: {aliases: [laila]}} # one name for all nodes")
+    return text.replace("laila-node:dev", _IMAGE)
+
+
+def _kubernetes_files(common: Mapping[str, str]) -> dict[str, str]:
+    steps = ("kind create cluster", *KUBERNETES.load_images)
+    values = {
+        **common,
+        "SERVICE_FILES": "`tickets.yaml`, `kustomization.yaml`",
+        "LOAD_IMAGES": "\n".join(KUBERNETES.load_images),
+        "SETUP_STEPS": "\n".join(f"      - run: {step}" for step in steps),
+    }
+    texts = {name: _render(f"kubernetes/{name}", values) for name in ("tickets.yaml", "kustomization.yaml")}
+    texts[f"{CLUSTER}/values.yaml"] = _render("kubernetes/values.yaml", values)
+    for file in sorted(shipped.CHART.rglob("[!.]*")):
+        path = file.relative_to(shipped.CHART)
+        is_for_our_tests = path.parts[0] == "ci" or path.name == "kustomization.yaml"
+        if file.is_file() and not is_for_our_tests:
+            texts[f"{CHART_COPY}/{path}"] = file.read_text(encoding="utf-8")
+    return texts | _described(KUBERNETES, values)
+
+
+def _described(platform: Platform, values: Mapping[str, str]) -> dict[str, str]:
+    """Return the files that say how a platform's files are run: the topology, the CI job and the README."""
+    sections = {
+        "PREPARE": _render(f"{platform.name}/prepare.md", values).strip(),
+        "DEPLOY": _render(f"{platform.name}/deploy.md", values).strip(),
+    }
+    return {
+        "lab.toml": _render(f"{platform.name}/lab.toml", values),
+        ".github/workflows/laila.yml": _render("workflow.yml", values),
+        "README.md": _render("README.md", {**values, **sections}),
+    }
+
+
+def _render(template: str, values: Mapping[str, str]) -> str:
+    """Replace each @NAME@ in a template by its value. A line that has nothing else is dropped if that is empty."""
+    lines = []
+    for line in (_TEMPLATES / template).read_text(encoding="utf-8").splitlines():
+        rendered = re.sub(r"@([A-Z_]+)@", lambda match: values[match[1]], line)
+        if rendered or not line:
+            lines.append(f"{rendered}\n")
+    return "".join(lines)
+
+
+def _has(file: Path, text: str) -> bool:
+    return file.is_file() and file.read_bytes() == text.encode()
+
+
+def _installed_wheel() -> Path | None:
+    """Return the local wheel from which laila was installed, if it still exists. Installers record it (PEP 610)."""
+    try:
+        record = metadata.distribution("laila-kit").read_text("direct_url.json")
+    except metadata.PackageNotFoundError:
+        return None
+    if record is None:
+        return None
+    url = urlsplit(json.loads(record)["url"])
+    wheel = Path(unquote(url.path))
+    return wheel if url.scheme == "file" and wheel.name == Path(WHEEL).name and wheel.is_file() else None

@@ -1,0 +1,27 @@
+@HEADER@
+include: [laila-cluster/compose.yaml] # laila's three nodes, their network `peers`, and the credentials
+
+services:
+  tickets:
+    # For a service with an image of its own, replace these three lines with `build` or `image`.
+    image: ${LAILA_IMAGE:-@IMAGE@}
+    entrypoint: [python3, /app/tickets.py]
+    volumes: ["./tickets.py:/app/tickets.py:ro"]
+    deploy: {replicas: 2}
+    init: true # passes on the signal of `docker compose stop`
+    restart: unless-stopped
+    depends_on: [node1, node2, node3]
+    networks: [peers, default] # `peers` is internal, so ports are published through `default`
+    ports: ["127.0.0.1::8000"] # a free port for each copy
+    secrets: [{source: laila_write_credential, target: laila_secret}] # or laila_read_credential
+    cap_drop: [ALL]
+    security_opt: ["no-new-privileges:true"]
+    environment:
+      LAILA_NODE: laila:7400 # the name `laila` leads to any running node
+      LAILA_LOCKS: laila://node1:7400,node2:7400,node3:7400/cluster
+      LAILA_SECRET_FILE: /run/secrets/laila_secret
+      LAILA_STATE_DIR: /tmp/state
+    healthcheck: # tests begin when it passes
+      test: [CMD, python3, -Sc, "import socket; socket.create_connection(('127.0.0.1', 8000))"]
+      interval: 10s
+      start_period: 60s

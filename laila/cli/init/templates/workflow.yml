@@ -1,0 +1,28 @@
+# Tests the service under faults, and checks that laila's nodes keep their promises as they are configured here.
+name: laila
+on: [push, pull_request]
+
+permissions:
+  contents: read
+
+jobs:
+  lab:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.13"
+      # laila is not on PyPI, so its wheel is part of this repository.
+      - run: pip install './@WHEEL@[@EXTRAS@]' pytest
+@SETUP_STEPS@
+      - run: pytest test_tickets.py
+      - run: laila lab check lab.toml
+      - uses: actions/upload-artifact@v4
+        if: failure()
+        with:
+          name: lab-runs
+          path: lab-runs

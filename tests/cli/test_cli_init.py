@@ -1,0 +1,135 @@
+"""What `laila init` writes, and what it leaves alone. tests/container/test_wheel.py runs the project."""
+
+from __future__ import annotations
+
+import json
+import os
+import stat
+import subprocess
+import sys
+import tomllib
+from pathlib import Path
+
+import pytest
+import yaml
+
+from laila.cli.main import main
+from laila.system.authorities import credential
+from laila.system.files.shipped import COMPOSE
+from laila.system.keyring import Role
+
+SECRETS = [f"laila-cluster/{name}.txt" for name in ("secret", "read-credential", "write-credential")]
+
+
+def contents(directory: Path) -> dict[str, bytes]:
+    files = filter(Path.is_file, directory.rglob("*"))
+    return {str(file.relative_to(directory)): file.read_bytes() for file in files}
+
+
+def test_the_nodes_are_those_of_the_shipped_file(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["init", str(tmp_path / "my shop")]) == 0
+    assert capsys.readouterr().out.endswith(f"  cd '{tmp_path}/my shop'\n  pytest test_tickets.py\n")
+    copy = yaml.safe_load((tmp_path / "my shop/laila-cluster/compose.yaml").read_text())
+    shipped = yaml.safe_load((COMPOSE / "replicated.yaml").read_text())
+    assert list(copy["services"]) == ["node1", "node2", "node3"]
+    assert "name" not in copy
+    for name, node in copy["services"].items():
+        original = shipped["services"][name]
+        assert {key for key in original if node.get(key) != original[key]} - {"image"} == {
+            "build",
+            "networks",
+        }
+
+
+def test_only_the_owner_and_containers_can_read_the_secrets(tmp_path: Path) -> None:
+    umask = os.umask(0o077)
+    try:
+        main(["init", str(tmp_path)])
+    finally:
+        os.umask(umask)
+    secret, read, write = ((tmp_path / name).read_text().strip() for name in SECRETS)
+    assert (read, write) == (credential(secret, Role.READ), credential(secret, Role.WRITE))
+    assert {stat.S_IMODE((tmp_path / name).stat().st_mode) for name in (*SECRETS, "tickets.py")} == {0o644}
+    (tmp_path / "laila-cluster").chmod(0o755)  # as in a clone
+    (tmp_path / SECRETS[1]).unlink()
+    main(["init", str(tmp_path)])
+    assert stat.S_IMODE((tmp_path / "laila-cluster").stat().st_mode) == 0o700
+
+
+def test_an_existing_project_gets_laila_beside_its_files(tmp_path: Path) -> None:
+    own = {
+        "docker-compose.yml": b"services:\n  app:\n    image: mine\n",
+        "docker-compose.override.yml": b"services: {}\n",
+        "README.md": b"mine",
+        ".gitignore": b"mine",
+    }
+    for name, content in own.items():
+        (tmp_path / name).write_bytes(content)
+    assert main(["init", str(tmp_path)]) == 0
+    after = contents(tmp_path)
+    assert own.items() < after.items()
+    assert "compose.yaml" not in after, "compose would prefer it to the user's file"
+    assert b"-f docker-compose.override.yml -f compose.laila.yaml up" in after["README.laila.md"]
+    assert tomllib.loads(after["lab.toml"].decode())["compose"] == [*list(own)[:2], "compose.laila.yaml"]
+
+
+@pytest.mark.parametrize(
+    ("name", "text", "message"),
+    [
+        ("tickets.py", "mine", "already has tickets.py"),
+        ("compose.yaml", "services:\n  node1:\n    image: mine\n", "already uses the name node1"),
+        ("laila-cluster", "a file", "already has laila-cluster"),
+    ],
+)
+def test_nothing_is_written_after_a_conflict(
+    name: str, text: str, message: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    (tmp_path / name).write_text(text)
+    assert main(["init", str(tmp_path)]) == 2
+    assert message in capsys.readouterr().err
+    assert contents(tmp_path) == {name: text.encode()}
+
+
+def test_a_second_call_only_creates_missing_secrets(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    main(["init", str(tmp_path)])
+    (tmp_path / "tickets.py").unlink()
+    (tmp_path / "compose.yaml").write_text("edited")
+    before = contents(tmp_path)
+    assert main(["init", str(tmp_path)]) == 0
+    assert main(["init", "--kubernetes", str(tmp_path)]) == 2
+    assert contents(tmp_path) == before
+    (tmp_path / SECRETS[0]).unlink()
+    assert main(["init", str(tmp_path)]) == 2
+    assert "would not match the credentials" in capsys.readouterr().err
+    for name in SECRETS[1:]:
+        (tmp_path / name).unlink()
+    assert main(["init", str(tmp_path), "--json"]) == 0
+    assert json.loads(capsys.readouterr().out)["created"] == SECRETS
+    assert contents(tmp_path)[SECRETS[0]] != before[SECRETS[0]]
+
+
+def test_an_interrupted_call_can_be_repeated(tmp_path: Path) -> None:
+    main(["init", str(tmp_path)])
+    whole = contents(tmp_path)
+    for name in (*SECRETS, "laila-cluster/.gitignore", "test_tickets.py"):
+        (tmp_path / name).unlink()
+    assert main(["init", str(tmp_path)]) == 0
+    assert contents(tmp_path).keys() == whole.keys()
+
+
+@pytest.mark.real
+def test_git_ignores_exactly_the_secrets_and_the_ci_jobs_match_their_schema(tmp_path: Path) -> None:
+    def output(*argv: str | Path) -> str:
+        return subprocess.run(
+            argv, cwd=tmp_path, check=True, capture_output=True, text=True, timeout=120
+        ).stdout
+
+    main(["init", str(tmp_path / "a")])
+    main(["init", "--kubernetes", str(tmp_path / "b")])
+    output("git", "init")
+    ignored = output("git", "ls-files", "--others", "--ignored", "--exclude-per-directory=.gitignore")
+    assert set(ignored.split()) == {f"{folder}/{name}" for folder in "ab" for name in SECRETS}
+    jobs = [tmp_path / folder / ".github/workflows/laila.yml" for folder in "ab"]
+    output(sys.executable, "-m", "check_jsonschema", "--builtin-schema", "vendor.github-workflows", *jobs)
