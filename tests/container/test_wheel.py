@@ -85,11 +85,7 @@ def user(engine: Any, base_image: str, tmp_path_factory: pytest.TempPathFactory)
 
 def test_the_readmes_test_passes_as_a_campaign(user: User) -> None:
     """A campaign includes the trial as it is written, and a trial has each of its faults however short it is."""
-    (block,) = (
-        block
-        for block in pages.blocks("README.md")
-        if block.section == "Test your own system" and block.language == "python"
-    )
+    (block,) = (block for block in pages.blocks("README.md") if block.section == "Test your own system")
     test = block.text.replace("time=20", "time=1")
     (user.home / "test_readme.py").write_text(PRELUDE + test)
     compose = user.home / "compose.yaml"  # each health check costs 0.1 s of processor time

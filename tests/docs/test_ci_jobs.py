@@ -17,7 +17,6 @@ pytestmark = pytest.mark.real
 SCHEMAS = {
     "Races": ["vendor.github-workflows"],
     "Your own tests": ["vendor.github-workflows"],
-    "GitHub Actions": ["vendor.github-workflows"],
     "GitLab": ["vendor.gitlab-ci", "--regex-variant=nonunicode"],
 }
 
@@ -46,6 +45,6 @@ def test_the_job_matches_its_schema(section: str, tmp_path: Path) -> None:
 
 def test_the_jobs_use_real_options(tmp_path: Path) -> None:
     options = re.findall(r"pytest tests (.*)", "".join(map(job, SCHEMAS)))
-    assert len(options) == 2
+    assert len(options) == 1
     done = run_pytest(tmp_path, *" ".join(options).split(), timeout=120)
     assert done.returncode == pytest.ExitCode.NO_TESTS_COLLECTED, done.stderr

@@ -15,15 +15,54 @@ from deployment import INSTALL, UPGRADE, UserShell, user_shell
 SECRET = "kubectl get secret laila-secret laila-{read,write}-credential -o jsonpath='{..data}'"  # noqa: S105  a command
 MEMBERS = "kubectl exec laila-0 -- laila replicas members"
 WRITE = "kubectl exec laila-0 -- laila memorize --pool cluster --nickname greeting '\"hello\"'"
+HELLO = """
+kubectl apply -f - <<YAML
+apiVersion: batch/v1
+kind: Job
+metadata:
+  name: hello
+spec:
+  template:
+    metadata:
+      labels: {laila.peer: allowed}
+    spec:
+      restartPolicy: OnFailure
+      securityContext: {runAsNonRoot: true, runAsUser: 1000, fsGroup: 10001, seccompProfile: {type: RuntimeDefault}}
+      containers:
+        - name: hello
+          image: $IMAGE:$TAG
+          command:
+            - python3
+            - -c
+            - |
+              import os, laila
+              cluster = laila.peers[laila.add_peer(os.environ["LAILA_NODE"], failover=True)]
+              entry = laila.constant("hello", nickname="greeting")
+              cluster.memorize(entry, pool="cluster").wait()
+              print(cluster.remember(entry.global_id, pool="cluster").data)
+          env:
+            - {name: LAILA_NODE, value: "laila:7400"}
+            - {name: LAILA_SECRET_FILE, value: /run/secrets/laila/secret}
+            - {name: LAILA_ALSO_ACCEPT, value: /run/secrets/laila/also-accept}
+          volumeMounts:
+            - {name: secret, mountPath: /run/secrets/laila, readOnly: true}
+          resources: {requests: {cpu: 100m, memory: 128Mi}}
+          securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
+      volumes:
+        - {name: secret, secret: {secretName: laila-write-credential, defaultMode: 0440}}
+YAML
+kubectl wait --for=condition=complete job/hello --timeout=120s
+kubectl logs job/hello
+"""
 READ = "kubectl exec laila-0 -- laila remember --pool cluster --nickname greeting"
 
 
 @pytest.fixture(scope="class", params=[4, pytest.param(3, marks=pytest.mark.thorough)], ids="helm{}".format)
 def shell(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[UserShell]:
-    """An installed and tested release, in which the documented application has saved an entry."""
+    """An installed and tested release, in which an application has saved an entry."""
     with user_shell(tmp_path_factory.mktemp("checkout"), request.param) as shell:
         assert "Succeeded" in shell.follow("First start")
-        assert shell.follow("Connect").splitlines()[-1] == "hello"
+        assert shell.run(HELLO).splitlines()[-1] == "hello"
         yield shell
 
 
@@ -203,7 +242,7 @@ def test_one_node_grows_to_three(tmp_path: Path) -> None:
 def test_kustomize(tmp_path: Path) -> None:
     with user_shell(tmp_path) as shell:
         shell.follow("Kustomize")
-        assert shell.follow("Connect").splitlines()[-1] == "hello"
+        assert shell.run(HELLO).splitlines()[-1] == "hello"
         shell.run("""
             sed -i 's/count: 3/count: 4/' k8s/overlays/mine/kustomization.yaml
             kubectl apply -k k8s/overlays/mine

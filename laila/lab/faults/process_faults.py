@@ -28,6 +28,7 @@ from laila.lab.faults.base import (
 from laila.lab.faults.probes import KILLED, PeerProbe, exit_message, incarnation, process_tree
 from laila.lab.faults.schedule import FaultSpec
 from laila.lab.remote import proc
+from laila.system.concurrency import in_parallel
 
 IGNORED = "did not exit within"
 _FULL_SPEED_SECONDS = 0.05
@@ -165,6 +166,10 @@ class Kill(NodeFault, kind="kill"):
         with self._processes.under_load():
             for name in self.nodes:
                 self._processes.kill(name)
+
+    def prove(self) -> str:
+        """Check all nodes at once, because only a timeout shows that the port of a killed container is silent."""
+        return "; ".join(in_parallel(self._prove_node, self.nodes).values())
 
     def _prove_node(self, name: str) -> str:
         """Check that the node has exited, and that its port does not answer."""
