@@ -34,7 +34,8 @@ NODE_LOCKS = "node-locks"
 """The kind of client that takes locks in a pool of the nodes."""
 MIN_REPLICAS = 3
 _DURABLE_KINDS = ("filesystem", "sqlite")
-_POOL_KINDS = ("memory", *_DURABLE_KINDS)
+_REPLICATED = "replicated"
+_POOL_KINDS = ("memory", *_DURABLE_KINDS, _REPLICATED)
 
 
 def leader_command(store: str, status_port: int = 0) -> list[str]:
@@ -67,7 +68,11 @@ def _fill(owner: str, path: str, directories: Mapping[str, str]) -> str:
 
 @dataclass(frozen=True, slots=True)
 class PoolSpec:
-    """One pool of a node. `path` is a template such as `{state}/durable.sqlite`; a memory pool has none."""
+    """One pool of a node.
+
+    `path` is a template such as `{state}/durable.sqlite`. A memory pool has none, and that of a replicated pool is the
+    name of its replica.
+    """
 
     name: str
     kind: str
@@ -110,6 +115,7 @@ DEFAULT_POOLS = (
     PoolSpec("durable", "sqlite", "{state}/durable.sqlite"),
     PoolSpec("files", "filesystem", "{state}/files"),
 )
+CLUSTER_POOL = PoolSpec(CLUSTER, _REPLICATED, STORE)
 
 
 @dataclass(frozen=True, slots=True)
@@ -178,11 +184,16 @@ def denied(topology: Topology) -> set[str]:
 
 
 def pools_of(topology: Topology, name: str) -> dict[str, str]:
-    """Return the kind of each of a node's pools that a check may write to, except for those in a server."""
+    """Return the kind of each of a node's pools that a check may write to, except for those in a server.
+
+    A replicated pool counts only in a deployment. The other checks have steps of their own for the store.
+    """
     if inventory := inventories(topology).get(name):
         own = {key: pool.kind for key, pool in inventory.pools.items() if not pool.hosts}
     else:
         own = {pool.name: pool.kind for pool in laila_node(topology, name).pools}
+    if not laila_system(topology).is_deployment:
+        own = {pool: kind for pool, kind in own.items() if kind != _REPLICATED}
     for candidates in (own, {ALPHA: "memory"}):
         if allowed := {pool: kind for pool, kind in candidates.items() if pool not in denied(topology)}:
             return allowed
@@ -205,6 +216,13 @@ def durable_pool(topology: Topology) -> str:
 
 def shared_pools(topology: Topology) -> dict[str, PoolInventory]:
     """Return the pools that are meant to be the same on all nodes, by their kind or by their name."""
+    if not inventories(topology):  # a check of the lab's own nodes is planned before they run
+        settings = laila_node(topology, topology.system_names[0])
+        return {
+            pool.name: PoolInventory(pool.kind, pool.path)
+            for pool in settings.pools
+            if pool.kind == _REPLICATED
+        }
     pools: dict[str, PoolInventory] = {}
     for inventory in inventories(topology).values():
         pools = {

@@ -16,6 +16,7 @@ from laila.selfcheck.nodes import (
     NODE_LOCKS,
     cluster_pool,
     inventories,
+    laila_system,
     replicas_of,
     shared_pools,
     store_of,
@@ -102,7 +103,11 @@ def promises_of(
         f"the store {name}" for name in replicas_of(topology, first) if name != store_of(topology)
     ]
     if topology.common_volume is not None or volume_storage(topology):
-        node_locks = [f"the locks in the pool {name}" for name in shared_pools(topology)]
+        node_locks = []
+        if laila_system(
+            topology
+        ).is_deployment:  # the topology `replicated` checks those of the lab's own nodes
+            node_locks = [f"the locks in the pool {name}" for name in shared_pools(topology)]
         locking = promise(_LOCKING, _no_volume(topology), [*other_volumes, *node_locks])
     else:
         locking = promise(_NODE_LOCKING, _no_pool(topology))

@@ -17,11 +17,12 @@ PAGE_TIMEOUT = 0.5
 
 def node_status(driver: Driver, node: str) -> dict[str, Any]:
     """Return the URL of the node's status page, and the peers that the node itself lists."""
-    if "status" not in driver.topology.node(node).ports:  # the server behind laila's nodes
+    spec = driver.topology.node(node)
+    if spec.application or "status" not in spec.ports:  # the server behind laila's nodes has no such port
         return {}
     address = ""
     with suppress(LabError):  # it is on no network, or this machine cannot reach its page
-        address = driver.reach(node, driver.topology.node(node).ports["status"])
+        address = driver.reach(node, spec.ports["status"])
     peers = _peers(driver, node, address) if driver.state(node) is NodeState.RUNNING else []
     names = sorted(str(peer.get("peer_name")) for peer in peers if peer.get("state") == "up")
     return {"page": address and f"http://{address}/", "peers": tuple(names)}

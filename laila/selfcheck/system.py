@@ -33,6 +33,7 @@ from laila.selfcheck import SYSTEM_NAME, chart, steps
 from laila.selfcheck.images import NODE, VOLUMES
 from laila.selfcheck.inventory import Inventory, Surroundings
 from laila.selfcheck.nodes import (
+    CLUSTER_POOL,
     LOCK_TTL,
     NODE_LOCKS,
     STORE,
@@ -43,6 +44,7 @@ from laila.selfcheck.nodes import (
     denied,
     durable_pool,
     has_usable_store,
+    laila_node,
     leader_command,
     locks_on_nodes,
     replicas_of,
@@ -243,6 +245,11 @@ class LailaSystem(System):
         return NETWORKED if shared.networked else SHARED
 
     def start_steps(self, topology: Topology) -> Sequence[Step]:
+        # Nodes that the lab configures have no initial members, because each may reach the others at addresses of its
+        # own. The chart and the compose files create their store themselves.
+        first = laila_node(topology, topology.system_names[0])
+        if any(pool.kind == CLUSTER_POOL.kind for pool in first.pools) and not topology.source.defines_nodes:
+            return *steps.READY[:2], steps.CREATE_STORE
         return steps.READY[:2]
 
     def steps(self, topology: Topology) -> Sequence[Step]:

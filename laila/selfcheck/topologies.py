@@ -32,6 +32,7 @@ from laila.selfcheck.file_server.system import file_server
 from laila.selfcheck.images import NODE
 from laila.selfcheck.inventory import Surroundings
 from laila.selfcheck.nodes import (
+    CLUSTER_POOL,
     DEFAULT_POOLS,
     MIN_REPLICAS,
     PORTS,
@@ -51,12 +52,18 @@ _DEFAULT_IMAGE = "laila-node:dev"
 """The image of the compose files, unless LAILA_IMAGE names another."""
 _LAILA_KEYS = frozenset(field.name for field in dataclasses.fields(LailaNode))
 _STRANGER = LailaNode(pools=DEFAULT_POOLS[:1], secret=STRANGER)
-_WITH_REPLICA = LailaNode(replicas=(ReplicaSpec(STORE, "{state}/replica"),))
+_WITH_REPLICA = LailaNode(
+    pools=(*DEFAULT_POOLS, CLUSTER_POOL), replicas=(ReplicaSpec(STORE, "{state}/replica"),)
+)
 
 
 def replicated(nodes: int = 3) -> Topology:
-    """Nodes that each have their own volume, with a replica of one store. They synchronise only over their links."""
-    return _mesh("replicated", nodes, _WITH_REPLICA)
+    """Nodes that each have their own volume, with a replica of one store. They synchronise only over their links.
+
+    The pool `cluster` is in that store. Two nodes do not have it, because their store would survive no fault.
+    """
+    settings = _WITH_REPLICA if nodes >= MIN_REPLICAS else replace(_WITH_REPLICA, pools=DEFAULT_POOLS)
+    return _mesh("replicated", nodes, settings)
 
 
 def shared_volume(nodes: int = 3, kind: str = PLAIN) -> Topology:

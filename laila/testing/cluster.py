@@ -64,7 +64,7 @@ class Cluster:
         if not pools:
             raise BadConfig(
                 f"the nodes of {self._topology.name!r} share no pool such as {CLUSTER!r}; use `peer_address`, or a "
-                "topology with replicas or a server, such as replicated"
+                "topology with a server or three replicas, such as replicated"
             )
         return self._address_of(CLUSTER if CLUSTER in pools else pools[0])
 

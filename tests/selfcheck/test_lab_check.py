@@ -81,13 +81,16 @@ def test_what_is_checked_goes_by_what_the_nodes_share() -> None:
     volume = [step.key for step in VOLUME_STEPS]
     peering = ["memory", "stranger", "crash", "durable"]
     replicas = ["majority", "hurt", "members", "disk"]
-    tried = [f"judge-{name}" for name in ("peering", "sessions", "register", "cas", "set", "convergence")]
+    tried = [
+        f"judge-{name}" for name in ("peering", "sessions", "lock", "register", "cas", "set", "convergence")
+    ]
     on_a_volume = [
         f"judge-{name}" for name in ("peering", "sessions", "register", "cas", "lock", "registrations")
     ]
     assert [step.key for step in check_steps(replicated())] == [
         "start",
         "links",
+        "create-store",
         "lists",
         *peering,
         *replicas,

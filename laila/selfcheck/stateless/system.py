@@ -128,7 +128,7 @@ def stateless(kind: str, count: int = 3) -> Topology:
         "LAILA_LISTEN": "{host}:{port:peers}",
         "LAILA_STATUS": "{host}:{port:status}",
         "LAILA_SECRET_FILE": f"{{files}}/{SECRET_FILE}",
-        "LAILA_POOLS": f"cluster={kind}:{{state}}/url",
+        "LAILA_POOLS": f"scratch=memory,cluster={kind}:{{state}}/url",
     }
     # Pools refuse conditional writes on MinIO, where one could bring a forgotten entry back.
     workloads: tuple[str, ...] = ("register",) if kind == "s3" else ("register", "cas")

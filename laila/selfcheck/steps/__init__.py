@@ -57,6 +57,13 @@ READY: tuple[Step, ...] = (
         "Peering is symmetric: when one node lists another, the other must list it too, whichever node is asked.",
     ),
 )
+CREATE_STORE = _step(
+    "create-store",
+    "create the replicated store",
+    replicas.create_store,
+    "The pool `cluster` is in the store, which the first program that opens all of its replicas creates.",
+    vital=True,
+)
 MOUNTS = _step(
     "mounts",
     "all nodes share one volume",

@@ -53,6 +53,12 @@ def must(session: LailaSession, host: str, name: str, **fields: Any) -> dict[str
     return session.must(store_at(session, host), name, timeout=op_timeout(session), **fields)
 
 
+def create_store(session: LailaSession) -> str:
+    """Open the replicas on one node, which creates their store."""
+    store_at(session, session.names[0]).client.close()
+    return f"{len(session.names)} replicas"
+
+
 def _leads(session: LailaSession, node: str) -> bool:
     served = session.must(node, "status")["status"]["replicas"]
     return any(replica["leader"] for replica in served if replica["store"] == store_of(session.topology))

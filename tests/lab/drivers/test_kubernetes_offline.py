@@ -5,7 +5,10 @@ from __future__ import annotations
 import builtins
 import json
 import os
+import socket
 import sys
+import threading
+from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
@@ -19,14 +22,15 @@ from laila.cli.lab.runs import choose_driver, load_topology
 from laila.errors import BadConfig, LabError
 from laila.lab import drivers, topology
 from laila.lab.drivers import run_registry
-from laila.lab.drivers.kubernetes import manifests, namespace, pod_status
-from laila.lab.drivers.kubernetes.cluster import Cluster, error_summary, exit_code
+from laila.lab.drivers.kubernetes import forwarding, manifests, namespace, pod_status
+from laila.lab.drivers.kubernetes.cluster import CLOSE_OPCODE, Cluster, error_summary, exit_code
 from laila.lab.drivers.process_id import ProcessId
 from laila.lab.faults import packet_rules
 from laila.lab.faults.packet_rules import Addresses
 from laila.lab.run import persistent_labs, topology_file
 from laila.lab.topology import KubernetesSpec
 from laila.selfcheck.topologies import replicated, shared_volume
+from laila.system.host_port import split_address
 from laila.testing import topologies
 
 ROOT = Path(__file__).parents[3]
@@ -260,6 +264,55 @@ def test_labels_select_the_nodes(selector: str, names: str) -> None:
     nodes = manifests.select_nodes(KubernetesSpec(selector=selector), notes())
     assert [node.name for node in nodes] == names.split()
     assert {(node.container, node.port) for node in nodes} == {("server", 8000)}
+
+
+def test_the_other_workloads_are_applications_of_a_system() -> None:
+    nodes = manifests.select_nodes(KubernetesSpec(), notes(), lambda workloads, _: [(workloads[1], "")])
+    assert [(node.name, node.application) for node in nodes] == [
+        ("web-0", False),
+        ("web-1", False),
+        ("store-0", True),
+    ]
+
+
+class ForwardedStream:
+    """The stream of a forwarded port, whose server has sent a reply. It ends only when the client has gone."""
+
+    def __init__(self, reply: bytes) -> None:
+        self.messages = [b"\0port", b"\1port", b"\0" + reply]
+        self.aborted = threading.Event()
+
+    def recv_data(self) -> tuple[int, bytes]:
+        if self.messages:
+            return 2, self.messages.pop(0)
+        self.aborted.wait(60)
+        return CLOSE_OPCODE, b""
+
+    def abort(self) -> None:
+        self.aborted.set()
+
+    shutdown = abort
+
+
+@pytest.mark.parametrize(("header", "is_named"), [(b"Server: shop", True), (b"content-length: 2", False)])
+def test_a_timeout_through_a_forwarded_port_names_the_missing_length(
+    monkeypatch: pytest.MonkeyPatch, header: bytes, is_named: bool
+) -> None:
+    stream = ForwardedStream(b"HTTP/1.0 200 OK\r\n" + header + b"\r\n\r\nok")
+    monkeypatch.setattr(forwarding, "open_stream", lambda *_: stream)
+    cluster = SimpleNamespace(
+        in_background=lambda work, *args: threading.Thread(target=work, args=args).start()
+    )
+    pods: Any = SimpleNamespace(cluster=cluster, location=lambda name: ("lab", name, "main"))
+    with closing(forwarding.PortForwards(pods)) as forwards:
+        with socket.create_connection(split_address(forwards.address("shop-0", 8000)), 60) as client:
+            assert client.recv(100).endswith(b"ok")
+            client.settimeout(0.2)
+            with pytest.raises(TimeoutError):
+                client.recv(100)
+        assert stream.aborted.wait(60)
+        assert ("without Content-Length from port 8000 of shop-0" in forwards.take_hint()) == is_named
+        assert not forwards.take_hint()
 
 
 def test_a_selection_without_nodes_lists_what_there_is() -> None:

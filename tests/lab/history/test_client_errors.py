@@ -9,12 +9,14 @@ import sys
 import threading
 from collections.abc import Callable
 from dataclasses import replace
+from email.message import Message
 from pathlib import Path
 from typing import Any
+from urllib.error import HTTPError
 
 import pytest
 
-from laila.errors import LabError
+from laila.errors import BadConfig, LabError
 from laila.lab import workloads
 from laila.lab.checkers.operations import UNKNOWN, Op
 from laila.lab.checkers.verdict import Judgement, Verdict, worst
@@ -143,6 +145,46 @@ def test_a_mistake_in_the_code_ends_the_trial_with_its_place(tmp_path: Path, kin
         play(tmp_path, lambda workload, client_id: ObjectClient(client))
     number = int(re.findall(message, str(raised.value))[0])
     assert "the mistake" in Path(__file__).read_text().splitlines()[number - 1]
+
+
+class Raising:
+    def __init__(self, error: Exception) -> None:
+        self.error = error
+
+    def invoke(self, op: Invocation) -> None:
+        raise self.error
+
+
+def http_error(status: int) -> HTTPError:
+    return HTTPError("http://shop/odrers", status, "refused", Message(), None)
+
+
+@pytest.mark.parametrize(
+    "error", [KeyError("id"), http_error(404), BadConfig("no such pool")], ids=["key", "404", "config"]
+)
+def test_a_likely_mistake_before_any_fault_ends_the_trial_as_one(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, error: Exception
+) -> None:
+    """The trial has a progress timeout of ten minutes."""
+    monkeypatch.setattr(defects, "SUSPICION_GRACE", 0.0)
+    message = rf"{type(error).__name__}: .* \(test_client_errors.py, line \d+\). This looks like a mistake in the test"
+    with pytest.raises(LabError, match=message):
+        play(tmp_path, lambda workload, client_id: ObjectClient(Raising(error)))
+
+
+def test_the_errors_of_a_system_that_is_down_are_not_suspicious() -> None:
+    assert not defects.is_suspicious([http_error(503)])
+    assert not defects.is_suspicious([ValueError("closed file"), ConnectionResetError()])
+
+
+def test_a_fault_may_explain_a_suspicious_error(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(defects, "SUSPICION_GRACE", 0.0)
+    found = defects.Defects()
+    for _ in range(2):
+        for _ in range(defects.TRIES):
+            found.suspect(("shop", "pay"), "KeyError: 'id'")
+        found.end_suspicion()
+        found.check()
 
 
 def test_a_mistake_that_passes_does_not_end_the_trial(

@@ -7,6 +7,7 @@ import re
 from pathlib import Path
 
 import pytest
+import yaml
 
 from laila.errors import BadConfig
 from laila.lab import topology
@@ -314,7 +315,8 @@ def test_the_compose_files_say_the_same(name: str) -> None:
     assert f'cpus: "{topology.resources.cpus}"' in whole
     assert topology.image.partition(":")[0] + ":dev" in whole
     own = (COMPOSE / f"{name}.yaml").read_text(encoding="utf-8")
-    assert re.search(f'LAILA_POOLS: "?{re.escape(pools)}', own)
+    environment = yaml.safe_load(own)["x-environment"]
+    assert environment["LAILA_POOLS"].partition("@")[0] == pools  # the lab creates the store itself
     assert set(re.findall(r"^  (node\d+):$", own, re.MULTILINE)) == set(topology.names)
     for volume in topology.volumes:
         assert own.count(f'"{volume.name}:{volume.at}"') == len([*topology.nodes, "app"])
