@@ -9,8 +9,9 @@ import pytest
 import laila
 import laila.locks
 from laila.errors import BadConfig
+from laila.lab.run import defects
 from laila.lab.run.plan import Plan, plan_check
-from laila.testing import Lab, topologies
+from laila.testing import Lab, RuleBasedWorkload, operation, topologies
 
 pytestmark = [pytest.mark.real, pytest.mark.container]
 
@@ -58,7 +59,7 @@ def test_a_listed_service_that_does_not_run_laila_is_an_application(file):
 
 
 @pytest.mark.long
-def test_a_test_reaches_its_service_and_the_cluster(file, tmp_path):
+def test_a_test_reaches_its_service_and_the_cluster(file, tmp_path, monkeypatch):
     with Lab.start(str(file), out=tmp_path) as lab:
         shop = lab.nodes["shop"]
         cluster = lab.cluster
@@ -98,3 +99,11 @@ def test_a_test_reaches_its_service_and_the_cluster(file, tmp_path):
         paused = {node for fault in result.faults for node in fault["nodes"]}
         assert len(paused) == 2
         assert "shop" in paused
+
+        class WrongPort(RuleBasedWorkload):
+            @operation
+            def get(self):
+                urllib.request.urlopen(f"http://{self.nodes['shop'].address(8001)}/", timeout=30).close()
+
+        monkeypatch.setattr(defects, "SUSPICION_GRACE", 0.0)
+        assert "declares the port 8000, and not 8001. This looks like a mistake" in lab.run(WrongPort).error

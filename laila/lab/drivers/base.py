@@ -214,6 +214,10 @@ class Driver(abc.ABC):
         """Return the `host:port` that the user's clients dial. Request faults apply to it, unlike to `reach`."""
         return self.reach(name, port)
 
+    def declared_ports(self, name: str) -> Collection[int]:
+        """Return the ports that the topology or the user's files name for a node. It may listen on others too."""
+        return self.topology.node(name).ports.values()
+
     def take_client_hint(self) -> str:
         """Say how the way to the nodes has made clients fail since the last call; empty if it has not."""
         return ""

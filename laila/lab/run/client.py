@@ -121,18 +121,24 @@ class _Lookups:
     nodes: set[str] = field(default_factory=set)
     error: LabError | None = None
     """The error of the last lookup that failed."""
+    doubt: str = ""
+    """Why the port of the last lookup may be the wrong one."""
 
 
 _lookups: ContextVar[_Lookups | None] = ContextVar("lookups", default=None)
 
 
 @contextmanager
-def address_lookup(node: str) -> Iterator[None]:
-    """Mark a block that looks up a node's address, so that `ObjectClient` can tell when a call has sent nothing."""
+def address_lookup(node: str, doubt: str = "") -> Iterator[None]:
+    """Mark a block that looks up a node's address, so that `ObjectClient` can tell when a call has sent nothing.
+
+    `doubt` says why the port may be the wrong one. A refused connection then looks like a mistake of the client.
+    """
     if (lookups := _lookups.get()) is None:
         yield
         return
     lookups.nodes.add(node)
+    lookups.doubt = doubt
     if sys.exception() not in (None, lookups.error):  # the client is recovering from an attempt of its own
         lookups.may_have_sent = True
     try:
@@ -337,9 +343,14 @@ def involved(error: BaseException) -> Iterator[BaseException]:
 
 def with_suspicion(result: ClientResult, error: BaseException) -> ClientResult:
     """Return the result of a call that has raised `error`, and say so if that looks like a mistake in its code."""
-    if not is_suspicious(involved(error)):
+    errors = list(involved(error))
+    lookups = _lookups.get()
+    doubt = ""
+    if lookups and lookups.doubt and any(isinstance(one, ConnectionError) for one in errors):
+        doubt = f"; {lookups.doubt}"
+    if not doubt and not is_suspicious(errors):
         return result
-    return replace(result, suspicion=f"{type(error).__name__}: {error}{_location(error)}")
+    return replace(result, suspicion=f"{type(error).__name__}: {error}{_location(error)}{doubt}")
 
 
 def describe_error(error: BaseException) -> str:

@@ -107,8 +107,14 @@ class Node:
                 have sent anything, the operation counts as failed instead of unknown.
         """
         self.lab.ports.add((self.name, port))
-        with address_lookup(self.name):
+        with address_lookup(self.name, self._doubt_about(port)):
             return self.lab.driver.client_address(self.name, port)
+
+    def _doubt_about(self, port: int) -> str:
+        declared = self.lab.driver.declared_ports(self.name)
+        if not declared or port in declared:
+            return ""
+        return f"{self.name} declares the port {', '.join(map(str, sorted(declared)))}, and not {port}"
 
     @property
     def state(self) -> str:

@@ -37,7 +37,9 @@ def reach(name: str, port: int) -> str:
     return f"{name}:{port}"
 
 
-LAB: Any = SimpleNamespace(ports=set(), driver=SimpleNamespace(client_address=reach))
+LAB: Any = SimpleNamespace(
+    ports=set(), driver=SimpleNamespace(client_address=reach, declared_ports=lambda name: ())
+)
 UP, DOWN = (Node(name, LAB) for name in ("up", "down"))
 
 

@@ -9,7 +9,7 @@ and ssh drivers do share `HostedDriver`, because they differ only in how they re
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 
 from laila.errors import BadConfig, LabError
 from laila.lab.drivers.base import Driver, ExitStatus, Files, NodeAddress, NodeState
@@ -171,6 +171,10 @@ class ComposeDriver(Driver):
 
     def reach(self, name: str, port: int) -> str:
         return self._nodes.reach(name, port)
+
+    def declared_ports(self, name: str) -> Collection[int]:
+        service = {} if self.borrowed else self._project.services.get(service_of(self.topology, name), {})
+        return {*super().declared_ports(name), *(int(port["target"]) for port in service.get("ports") or ())}
 
     def exec(self, name: str, argv: Sequence[str], *, timeout: float = 30.0) -> Output:
         return self._nodes.exec(name, argv, timeout)
