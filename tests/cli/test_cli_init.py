@@ -70,7 +70,8 @@ def test_an_existing_project_gets_laila_beside_its_files(tmp_path: Path) -> None
     assert own.items() < after.items()
     assert "compose.yaml" not in after, "compose would prefer it to the user's file"
     assert b"-f docker-compose.override.yml -f compose.laila.yaml up" in after["README.laila.md"]
-    assert tomllib.loads(after["lab.toml"].decode())["compose"] == [*list(own)[:2], "compose.laila.yaml"]
+    assert tomllib.loads(after["lab.toml"].decode())["compose"] == ["compose.laila.yaml"]
+    assert f"# compose = {json.dumps([*list(own)[:2], 'compose.laila.yaml'])}" in after["lab.toml"].decode()
 
 
 @pytest.mark.parametrize(

@@ -33,6 +33,13 @@ class Client(test_app.Client):
         time.sleep(0.1)  # at their usual speed, the clients and nodes take both processors
         return super().invoke(op)
 """
+OWN_SERVICE = """
+import pytest
+
+@pytest.mark.lab("lab.toml")
+def test_it_is_a_node(nodes):
+    assert nodes["app"].state == "running"
+"""
 
 
 @dataclass
@@ -156,3 +163,5 @@ def test_laila_beside_a_compose_file_of_the_user(user: User) -> None:
     own = {"services": {"app": {"image": user.base, "command": ["python3", "-m", "http.server"]}}}
     user.run(f"echo '{json.dumps(own)}' >docker-compose.yml; laila init; rm laila-cluster/*.txt", "existing")
     assert "1 passed" in user.run("pytest", "existing").stdout
+    (user.home / "existing/test_app.py").write_text(OWN_SERVICE)
+    user.run("sed -i '/^compose/d; s/^# compose/compose/' lab.toml; pytest test_app.py", "existing")

@@ -43,13 +43,15 @@ def init(arguments: argparse.Namespace) -> None:
         platform = existing or requested
         created = [] if existing else folder.write_files(directory, project.files(directory, platform))
         created += folder.write_secrets(directory)
-    notes = list(_notes(directory))
+    notes = list(_notes(directory, created))
     commands = list(_next_commands(directory, platform))
     result = {"directory": str(directory.absolute()), "created": created, "notes": notes, "next": commands}
     print_result(arguments, result, "\n".join(_lines(created, notes, commands)))
 
 
-def _notes(directory: Path) -> Iterator[str]:
+def _notes(directory: Path, created: list[str]) -> Iterator[str]:
+    if project.ADDED_COMPOSE_FILE in created:
+        yield f"The comments in {project.ADDED_COMPOSE_FILE} and lab.toml say how to connect and test your services."
     if not any((directory / project.CLUSTER).glob("*.whl")):
         yield f"The CI job installs laila from {project.WHEEL}; copy the wheel there."
 

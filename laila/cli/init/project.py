@@ -21,12 +21,13 @@ CHART_COPY = f"{CLUSTER}/chart"
 WHEEL = f"{CLUSTER}/laila_kit-{VERSION}-py3-none-any.whl"
 SECRET = f"{CLUSTER}/secret.txt"
 CREDENTIALS = {role: f"{CLUSTER}/{role}-credential.txt" for role in ("read", "write")}
+ADDED_COMPOSE_FILE = "compose.laila.yaml"
+"""The compose file in a folder that has one of the user's."""
 IGNORE_FILE = f"{CLUSTER}/.gitignore"
 """The last of a project's files to be written, so a folder that has it is complete but for the secrets."""
 
 _TEMPLATES = Path(__file__).with_name("templates")
 _IMAGE = f"laila-node:{TAG}"
-_ADDED_COMPOSE_FILE = "compose.laila.yaml"
 _COMPOSE_NAMES = ("compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml")
 """The files that compose finds by itself, in its order."""
 _OVERRIDE_NAMES = [
@@ -120,9 +121,15 @@ def _compose_files(directory: Path, common: Mapping[str, str]) -> dict[str, str]
     own = _users_compose_files(directory, _render("compose/compose.yaml", {**common, "HEADER": header}))
     name = "compose.yaml"
     compose = "docker compose"
+    with_own_services = ""
     if own:
-        name = _ADDED_COMPOSE_FILE
+        name = ADDED_COMPOSE_FILE
         compose += "".join(f" -f {file}" for file in (*own, name))
+        # The user decides when tests start the other services, because those may mount directories with real data.
+        with_own_services = (
+            "# To test your services too, use the next line instead. They use the real directories that they mount.\n"
+            f"# compose = {json.dumps([*own, name])}"
+        )
         header = (
             f"# Adds laila's nodes and an example service to {own[0]}:\n#\n#   {compose} up\n#\n"
             "# To connect your own service, name it below with the networks, secrets and environment of `tickets`."
@@ -131,7 +138,8 @@ def _compose_files(directory: Path, common: Mapping[str, str]) -> dict[str, str]
         **common,
         "HEADER": header,
         "COMPOSE": compose,
-        "COMPOSE_FILES": json.dumps([*own, name]),
+        "COMPOSE_FILE": name,
+        "WITH_OWN_SERVICES": with_own_services,
         "SERVICE_FILES": f"`{name}`",
         "SETUP_STEPS": "",
     }

@@ -1,16 +1,27 @@
 """An example service: a POST sells the next ticket. Any number of copies may run, and no ticket is sold twice."""
 
 import os
+import time
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import laila
 import laila.locks
-from laila.errors import LailaError, NotFound
+from laila.errors import DeadlineExceeded, LailaError, NotFound, Unreachable
 
 POOL = "cluster"  # kept on the disks of all nodes
 
+
+def connect():
+    while True:
+        try:
+            return laila.peers[laila.add_peer(os.environ["LAILA_NODE"], failover=True)]
+        except (Unreachable, DeadlineExceeded) as error:
+            print(f"waiting for the nodes: {error}")
+            time.sleep(0.5)
+
+
 # Both connections find their credential through LAILA_SECRET_FILE, and move on to another node if one fails.
-cluster = laila.peers[laila.add_peer(os.environ["LAILA_NODE"], failover=True, timeout=60)]
+cluster = connect()
 locks = laila.locks.connect(os.environ["LAILA_LOCKS"], ttl=3)
 
 

@@ -5,6 +5,9 @@ on: [push, pull_request]
 permissions:
   contents: read
 
+env:
+  LAILA_IMAGE_TAG: "@TAG@" # the tag under which the lab builds its images, and which the project's files name
+
 jobs:
   lab:
     runs-on: ubuntu-24.04
