@@ -29,4 +29,6 @@ def test_an_operators_values(tmp_path: Path) -> None:
 @pytest.mark.thorough
 @pytest.mark.parametrize("name", ["replicated", "shared-volume"])
 def test_the_long_check_installs_the_chart(name: str) -> None:
-    assert verdicts(name, "--driver", "kubernetes", "--image", IMAGE).count("ok") == 2
+    assert verdicts(name, "--driver", "kubernetes", "--image", IMAGE).count("ok") == (
+        3 if name == "replicated" else 2
+    )
