@@ -30,6 +30,7 @@ from typing import ClassVar, Literal, cast
 from msgspec.structs import replace
 
 from laila.errors import (
+    BadConfig,
     Closed,
     DeadlineExceeded,
     LailaError,
@@ -363,6 +364,9 @@ def connect_table(
         # A request that is stuck holds up the renewals of its lock, so it must end well within a lease.
         timeout = min(settings.timeout, max(settings.ttl / RENEWALS_PER_LEASE, _MIN_REQUEST_TIMEOUT))
         address += f"{'&' if '?' in address else '?'}timeout={timeout:g}"
+    elif "?" in address:
+        unknown = address.partition("?")[2].partition("=")[0]
+        raise BadConfig(f"locks on nodes have no option {unknown!r}; the options are ttl, timeout and prefix")
     return TableService(open_table(address, cluster_keyring(secret), lazily=True), settings, node)
 
 

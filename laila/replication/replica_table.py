@@ -27,7 +27,7 @@ from laila.system import buffers
 ROW = b"r"
 """Begins the key of every row that is not an artifact."""
 _UPKEEP = ("certificates", "plain", "removed", *LOCK_SPACES)
-"""Full disks accept these small rows, because locks, a removal and a rotation of the secret need them."""
+"""These small rows may use a disk's reserve, because locks, a removal and a rotation of the secret need them."""
 
 
 def replica_key(key: str) -> bytes:

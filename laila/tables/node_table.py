@@ -161,7 +161,7 @@ class NodeTable(Table):
 
     def submit_lock_calls(self, calls: Sequence[LockCall], reply: Reply) -> Submission:
         index, peer = self._connected()
-        request = TableRequest("locks", self._pool, calls=calls)
+        request = TableRequest("locks", self._pool, calls=calls, several_nodes=len(self._addresses) > 1)
         future = peer.invoke(TABLE_SERVICE, request.to_wire())
         future.long_poll = calls[0].wait > 0
         submission = _NodeSubmission(future, partial(self._avoid, index))

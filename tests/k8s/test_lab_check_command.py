@@ -23,7 +23,7 @@ def test_an_operators_values(tmp_path: Path) -> None:
     (tmp_path / "values.yaml").write_text(json.dumps({"image": image_values(IMAGE)}))
     topology = tmp_path / "mine.toml"
     topology.write_text(f'system = "laila"\n[kubernetes]\nchart = "{CHART}"\nvalues = "values.yaml"\n')
-    assert verdicts(str(topology)) == ["ok", "not checked", "ok"]
+    assert verdicts(str(topology)) == ["ok", "ok", "ok"]
 
 
 @pytest.mark.thorough

@@ -18,7 +18,7 @@ from laila.errors import LockRefused, LockTimeout, LockUnavailable
 from laila.locks import LockService, connect, table_lock
 from laila.locks.lock_server import ServerSettings
 from laila.locks.table_lock import TableService
-from laila.pools import MemoryPool, SqlitePool, lock_queues
+from laila.pools import FilesystemPool, MemoryPool, SqlitePool, lock_queues
 from laila.pools.lock_queue import LockCall, LockQueue
 from laila.pools.table import ANY_VERSION, PoolTable
 from laila.system.authorities import credential
@@ -30,6 +30,7 @@ from tests.locks.served import LONG_TTL, TTL, LeasedLock
 from tests.locks.servers import Server, running
 from tests.peering.support import SECRET as NODES_SECRET
 from tests.pools.seaweedfs import shared_seaweed
+from tests.support.ports import free_port
 from tests.support.running_nodes import Nodes, Running
 from tests.support.running_nodes import laila as command
 from tests.support.waiting import wait_until
@@ -283,14 +284,24 @@ def test_a_damaged_queue_is_given_to_nobody_for_one_lease(monkeypatch: pytest.Mo
         assert hold.lost
 
 
-def test_a_pool_that_each_node_has_by_itself_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_nodes_whose_pools_differ_are_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise a client that finds the first node down would get the lock a second time."""
     monkeypatch.setattr(table_lock, "COMPARISON_TIMEOUT", SOON)
-    with (
-        serving(MemoryPool(), MemoryPool()) as (address, _),
-        connect(address, secret=NODES_SECRET, ttl=600) as service,
-    ):
-        with pytest.raises(LockRefused, match="a pool that all nodes share"):
+    with serving(FilesystemPool(tmp_path / "one"), FilesystemPool(tmp_path / "two")) as (address, _):
+        with (
+            connect(address, secret=NODES_SECRET, ttl=600) as service,
+            pytest.raises(LockRefused, match="not the same"),
+        ):
+            service.lock("a").acquire(0)
+
+
+def test_a_pool_in_memory_is_refused_even_while_the_other_nodes_are_down() -> None:
+    with serving(MemoryPool()) as (address, _):
+        address = address.replace("/cluster", f",127.0.0.1:{free_port()}/cluster")
+        with (
+            connect(address, secret=NODES_SECRET, timeout=SOON) as service,
+            pytest.raises(LockRefused, match="its own"),
+        ):
             service.lock("a").acquire(0)
 
 

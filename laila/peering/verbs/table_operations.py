@@ -9,11 +9,11 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import msgspec
 
 from laila.codec import Buffer
-from laila.errors import AccessDenied, BadValue, LailaError
+from laila.errors import AccessDenied, BadConfig, BadValue, LailaError
 from laila.peering.verbs.long_poll import MAX_HOLD, LongPoll
 from laila.peering.verbs.repeated_read import RepeatedRead
 from laila.peering.wire.messages import ServiceAnswer
-from laila.pools.lock_queue import MAX_CALLS, LockAnswers, LockCall
+from laila.pools.lock_queue import MAX_CALLS, NAMED_LOCKS, LockAnswers, LockCall
 
 if TYPE_CHECKING:
     from laila.peering.verbs.keyed_executor import KeyedExecutor
@@ -36,6 +36,7 @@ _KEY_COUNTS = {
     "delete": 1,
     "wait": 1,
 }
+_LOCAL_KINDS = ("memory", "sqlite")
 _BATCHES = ("get", "summaries", "status_bytes")
 
 
@@ -50,6 +51,8 @@ class TableRequest(NamedTuple):
     limit: int | None = None
     seconds: float = 0.0
     calls: Sequence[LockCall] = ()
+    several_nodes: bool = False
+    """Whether the client may make the same calls at other nodes."""
 
     def to_wire(self) -> dict[str, Any]:
         return self._asdict() | {
@@ -81,7 +84,10 @@ class TableRequest(NamedTuple):
             ):
                 with contextlib.suppress(msgspec.ValidationError):
                     calls = msgspec.convert(calls, list[LockCall], builtin_types=[bytes])
-                    return cls(do, pool, keys, version, summary, limit, min(seconds, MAX_HOLD), calls)
+                    several_nodes = fields.get("several_nodes") is True
+                    return cls(
+                        do, pool, keys, version, summary, limit, min(seconds, MAX_HOLD), calls, several_nodes
+                    )
         raise BadValue(
             f"this is not a valid request to the service {TABLE_SERVICE}; see docs/reference/wire.md"
         )
@@ -89,6 +95,18 @@ class TableRequest(NamedTuple):
     @property
     def writes(self) -> bool:
         return self.do in _WRITES or any(call.action != "inspect" for call in self.calls)
+
+    def require_shareable(self, pool: Pool) -> None:
+        """Raise BadConfig if each node would grant the same lock. A store's locks only avoid conflicts.
+
+        Clients compare the nodes' tables too, but can do that only while several nodes answer.
+        """
+        is_named = any(call.key.startswith(NAMED_LOCKS) for call in self.calls)
+        if is_named and self.several_nodes and pool.kind in _LOCAL_KINDS:
+            raise BadConfig(
+                f"every node has its own {pool.kind} pool {self.pool!r}, so its locks would not exclude the clients of "
+                "another; use a pool that all nodes share, such as 'cluster', or name only one node"
+            )
 
     def answer(self, table: Table, buffers: Sequence[Buffer]) -> ServiceAnswer:
         """Make the call on a table. A "wait" is a `TableWait` instead, and "locks" a `LockPoll`."""
