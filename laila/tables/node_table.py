@@ -30,6 +30,7 @@ from laila.peering.futures import Future
 from laila.peering.peer import Peer
 from laila.peering.policy import Policy, local
 from laila.peering.verbs.call_future import LinkFuture
+from laila.peering.verbs.lock_operations import lock_request
 from laila.peering.verbs.long_poll import MAX_HOLD
 from laila.peering.verbs.table_operations import MAX_KEYS, TABLE_SERVICE, TableRequest
 from laila.pools.lock_queue import LockAnswers, LockCall, Reply, Submission
@@ -161,7 +162,7 @@ class NodeTable(Table):
 
     def submit_lock_calls(self, calls: Sequence[LockCall], reply: Reply) -> Submission:
         index, peer = self._connected()
-        request = TableRequest("locks", self._pool, calls=calls, several_nodes=len(self._addresses) > 1)
+        request = lock_request(self._pool, calls, several_nodes=len(self._addresses) > 1)
         future = peer.invoke(TABLE_SERVICE, request.to_wire())
         future.long_poll = calls[0].wait > 0
         submission = _NodeSubmission(future, partial(self._avoid, index))

@@ -560,7 +560,7 @@ def test_the_byte_order_and_the_buffers_of_views_are_checked(
     table = pa.table({"x": pa.array(["a" * 20], pa.string_view())})
     assert decode(encode(table)).equals(table)
     schema, batch = (one.metadata.to_pybytes() for one in pa.ipc.MessageReader.open_stream(stream(pa, table)))
-    (at,) = arrow_ipc._Table(batch, 0).table(2).vector(4, 8)
+    (at,) = arrow_ipc._FlatBuffer(batch, 0).table(2).vector(4, 8)
     with pytest.raises(ValueError, match="more buffers"):
         arrow_ipc.count_items(batch[:at] + b"\4" + batch[at + 1 :], 1000)
     monkeypatch.setattr(arrow_ipc, "sys", SimpleNamespace(byteorder="big"))
@@ -575,7 +575,7 @@ def test_the_sizes_in_a_message_are_counted(pa: Any) -> None:
         {"n" * 100: pa.array([[1, 2]], pa.list_(pa.timestamp("s", "UTC")))}, metadata={"k": "vv"}
     )
     schema, batch = (one.metadata.to_pybytes() for one in pa.ipc.MessageReader.open_stream(stream(pa, table)))
-    assert list(arrow_ipc._sizes(arrow_ipc._Table(schema, 0).table(2), 1, 2)) == [7, 104, 8, 3]
+    assert list(arrow_ipc._sizes(arrow_ipc._FlatBuffer(schema, 0).table(2), 1, 2)) == [7, 104, 8, 3]
     assert arrow_ipc.count_items(batch, 24) == 3
     with pytest.raises(ValueError, match="overlap"):
         arrow_ipc.count_items(batch, 23)

@@ -2,18 +2,14 @@
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-import msgspec
-
 from laila.codec import Buffer
-from laila.errors import AccessDenied, BadConfig, BadValue, LailaError
-from laila.peering.verbs.long_poll import MAX_HOLD, LongPoll
+from laila.errors import AccessDenied, BadValue, LailaError
+from laila.peering.verbs.long_poll import MAX_HOLD
 from laila.peering.verbs.repeated_read import RepeatedRead
 from laila.peering.wire.messages import ServiceAnswer
-from laila.pools.lock_queue import MAX_CALLS, NAMED_LOCKS, LockAnswers, LockCall
 
 if TYPE_CHECKING:
     from laila.peering.verbs.keyed_executor import KeyedExecutor
@@ -36,7 +32,6 @@ _KEY_COUNTS = {
     "delete": 1,
     "wait": 1,
 }
-_LOCAL_KINDS = ("memory", "sqlite")
 _BATCHES = ("get", "summaries", "status_bytes")
 
 
@@ -50,15 +45,13 @@ class TableRequest(NamedTuple):
     summary: bytes = b""
     limit: int | None = None
     seconds: float = 0.0
-    calls: Sequence[LockCall] = ()
+    calls: Sequence[Any] = ()
+    """For "locks": the calls as plain data (lock_operations.py)."""
     several_nodes: bool = False
     """Whether the client may make the same calls at other nodes."""
 
     def to_wire(self) -> dict[str, Any]:
-        return self._asdict() | {
-            "keys": list(self.keys),
-            "calls": msgspec.to_builtins(self.calls, builtin_types=[bytes]),
-        }
+        return self._asdict() | {"keys": list(self.keys), "calls": list(self.calls)}
 
     @classmethod
     def from_wire(cls, fields: Any, buffers: Sequence[Buffer]) -> TableRequest:
@@ -80,33 +73,19 @@ class TableRequest(NamedTuple):
                 and len(buffers) <= (do == "put")
                 and 0 <= (limit or 0) <= MAX_KEYS
                 and seconds >= 0
-                and (0 < len(calls) <= MAX_CALLS if do == "locks" else not calls)
+                and (do == "locks" or not calls)
             ):
-                with contextlib.suppress(msgspec.ValidationError):
-                    calls = msgspec.convert(calls, list[LockCall], builtin_types=[bytes])
-                    several_nodes = fields.get("several_nodes") is True
-                    return cls(
-                        do, pool, keys, version, summary, limit, min(seconds, MAX_HOLD), calls, several_nodes
-                    )
+                several_nodes = fields.get("several_nodes") is True
+                return cls(
+                    do, pool, keys, version, summary, limit, min(seconds, MAX_HOLD), calls, several_nodes
+                )
         raise BadValue(
             f"this is not a valid request to the service {TABLE_SERVICE}; see docs/reference/wire.md"
         )
 
     @property
     def writes(self) -> bool:
-        return self.do in _WRITES or any(call.action != "inspect" for call in self.calls)
-
-    def require_shareable(self, pool: Pool) -> None:
-        """Raise BadConfig if each node would grant the same lock. A store's locks only avoid conflicts.
-
-        Clients compare the nodes' tables too, but can do that only while several nodes answer.
-        """
-        is_named = any(call.key.startswith(NAMED_LOCKS) for call in self.calls)
-        if is_named and self.several_nodes and pool.kind in _LOCAL_KINDS:
-            raise BadConfig(
-                f"every node has its own {pool.kind} pool {self.pool!r}, so its locks would not exclude the clients of "
-                "another; use a pool that all nodes share, such as 'cluster', or name only one node"
-            )
+        return self.do in _WRITES
 
     def answer(self, table: Table, buffers: Sequence[Buffer]) -> ServiceAnswer:
         """Make the call on a table. A "wait" is a `TableWait` instead, and "locks" a `LockPoll`."""
@@ -179,27 +158,3 @@ class TableWait(RepeatedRead):
 
     def _next_pause(self) -> float:
         return next(self._subscription.pauses)
-
-
-class LockPoll(LongPoll):
-    """A client's calls on locks, which a node holds without a thread until the table has answered them."""
-
-    def __init__(self, calls: Sequence[LockCall]) -> None:
-        super().__init__(min(max(call.wait for call in calls), MAX_HOLD))
-        self._calls = calls
-
-    def start(self, table: Table) -> None:
-        if self.done:
-            return
-        try:
-            submission = table.submit_lock_calls(self._calls, self._answered)
-        except LailaError as error:
-            self.end(error)
-        else:
-            self.add_done_callback(lambda _: submission.cancel())
-
-    def _answered(self, outcome: LockAnswers | Exception) -> None:
-        if isinstance(outcome, Exception):
-            self.end(outcome)
-        else:
-            self.end({"result": msgspec.to_builtins(outcome, builtin_types=[bytes])})

@@ -190,7 +190,7 @@ def test_no_answer_rests_on_an_unconfirmed_commit(server, admin, pool) -> None:
                 call()
             assert caught.value.executed == ("maybe" if call in changes else "no")
         assert pool["other"] == "old"
-        assert fails(pool.empty)
+        assert fails(pool.backend.clear)  # `empty` would first list the locks, and fail there
         assert fails(lambda: pool.get("other"))
     pool.probe()
     assert admin.execute("SELECT FROM laila_records").rowcount == 0

@@ -1,0 +1,74 @@
+"""The calls on a table's locks, as a request to `TABLE_SERVICE`. Only a process that locks imports this."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Annotated, Any
+
+import msgspec
+
+from laila.errors import BadConfig, BadValue, LailaError
+from laila.peering.verbs.long_poll import MAX_HOLD, LongPoll
+from laila.peering.verbs.table_operations import TableRequest
+from laila.pools.lock_queue import MAX_CALLS, NAMED_LOCKS, LockAnswers, LockCall
+
+if TYPE_CHECKING:
+    from laila.pools.base import Pool
+    from laila.pools.table import Table
+
+_LOCAL_KINDS = ("memory", "sqlite")
+_Calls = Annotated[list[LockCall], msgspec.Meta(min_length=1, max_length=MAX_CALLS)]
+
+
+def lock_request(pool: str, calls: Sequence[LockCall], *, several_nodes: bool) -> TableRequest:
+    return TableRequest("locks", pool, calls=_plain(calls), several_nodes=several_nodes)
+
+
+class LockPoll(LongPoll):
+    """A client's calls on locks, which a node holds without a thread until the table has answered. Raises BadValue."""
+
+    def __init__(self, request: TableRequest) -> None:
+        try:
+            self._calls: list[LockCall] = msgspec.convert(request.calls, _Calls, builtin_types=[bytes])
+        except msgspec.ValidationError as error:
+            raise BadValue(
+                f"these are not valid calls on locks: {error}; see docs/reference/wire.md"
+            ) from None
+        super().__init__(min(max(call.wait for call in self._calls), MAX_HOLD))
+        self._request = request
+
+    @property
+    def writes(self) -> bool:
+        return any(call.action != "inspect" for call in self._calls)
+
+    def require_shareable(self, pool: Pool) -> None:
+        """Raise BadConfig if each node would grant the same lock. A store's locks only avoid conflicts.
+
+        Clients compare the nodes' tables too, but can do that only while several nodes answer.
+        """
+        is_named = any(call.key.startswith(NAMED_LOCKS) for call in self._calls)
+        if is_named and self._request.several_nodes and pool.kind in _LOCAL_KINDS:
+            raise BadConfig(
+                f"every node has its own {pool.kind} pool {self._request.pool!r}, so its locks would not exclude the "
+                "clients of another; use a pool that all nodes share, such as 'cluster', or name only one node"
+            )
+
+    def start(self, table: Table) -> None:
+        if self.done:
+            return
+        try:
+            submission = table.submit_lock_calls(self._calls, self._answered)
+        except LailaError as error:
+            self.end(error)
+        else:
+            self.add_done_callback(lambda _: submission.cancel())
+
+    def _answered(self, outcome: LockAnswers | Exception) -> None:
+        if isinstance(outcome, Exception):
+            self.end(outcome)
+        else:
+            self.end({"result": _plain(outcome)})
+
+
+def _plain(value: object) -> Any:
+    return msgspec.to_builtins(value, builtin_types=[bytes])
