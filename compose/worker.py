@@ -1,4 +1,4 @@
-"""A worker that shares out tasks with its copies, and records their progress in a checkpoint.
+"""A worker that shares out tasks with its copies.
 
 Run any number of copies, with workers.yaml or k8s/examples/workers.yaml. If one dies, another repeats its task. Each
 exits with status 0 once all tasks have a result. They read these variables:
@@ -10,60 +10,26 @@ exits with status 0 once all tasks have a result. They read these variables:
 """
 
 import os
-import random
-import signal
 import socket
 import sys
 import time
-from functools import partial
 
-from laila import DistributedAgent, SharedArtifactStore
-from laila.errors import Closed
+from laila import DistributedAgent
 
 STORAGE = os.environ["STORAGE"]
 TASKS = [f"image-{number}" for number in range(int(os.environ.get("TASKS", "100")))]
 EXPIRY = float(os.environ.get("EXPIRY", "30"))
 
 
-def work(store, task):
+def work(task):
     print(f"working on {task}", flush=True)
     time.sleep(1)  # your work goes here
-    # The checkpoint is written before the result, so it never lacks a finished task. A worker may die between the two,
-    # so a repetition must find its task there and add nothing.
-    with store.edit("checkpoint", create=True) as checkpoint:
-        if task not in checkpoint.texts:
-            checkpoint.add_text(task)
-    return {"output": task.upper()}
-
-
-def run(worker, tasks, work):
-    worker.start_heartbeat()
-    while tasks := worker.pending_tasks(tasks):  # neither finished nor failed
-        random.shuffle(tasks)  # so that workers rarely reach for the same task
-        for task in tasks:
-            if worker.claim_task(task):
-                try:
-                    worker.publish_result(task, work(task))
-                except Exception as error:  # also LockLost, if another worker has taken over
-                    print(f"releasing {task}: {error}", flush=True)
-                    worker.release_task(task, error)
-        time.sleep(0.5)  # the remaining tasks are held by other workers, which may yet die
-
-
-def main():
-    name = f"{socket.gethostname()}-{os.getpid()}"
-    with SharedArtifactStore(STORAGE) as store, DistributedAgent(name, STORAGE, expiry=EXPIRY) as worker:
-        signal.signal(signal.SIGTERM, lambda *_: worker.close())  # frees its task at once
-        run(worker, TASKS, partial(work, store))
-        if failed := [task for task in TASKS if worker.get_result(task) is None]:
-            sys.exit(f"gave up on {', '.join(failed)}; `laila agents --store ADDRESS` says why")
-        print(
-            f"{len(TASKS)} tasks have a result, and the checkpoint lists {len(store.load('checkpoint').texts)}"
-        )
+    return {"output": task.upper()}  # it is signed and stored, so the job needs no checkpoint of its own
 
 
 if __name__ == "__main__":
-    try:
-        main()
-    except Closed:
-        sys.exit("stopped before all tasks had a result")  # a Job would take status 0 for its completion
+    with DistributedAgent(f"{socket.gethostname()}-{os.getpid()}", STORAGE, expiry=EXPIRY) as worker:
+        summary = worker.run(work, TASKS)  # SIGTERM frees the task, and ends the program with status 143
+    if summary.failed:
+        sys.exit(f"gave up on {summary.failed} tasks; `laila agents` says why")
+    print(f"{summary.finished} tasks have a result")

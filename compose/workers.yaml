@@ -1,5 +1,5 @@
-# Workers that share out tasks and keep a checkpoint (worker.py). Add this file to replicated.yaml, stateless.yaml or
-# shared-volume.yaml, after the steps at the top of that file:
+# Workers that share out tasks (worker.py). Add this file to replicated.yaml, stateless.yaml or shared-volume.yaml,
+# after the steps at the top of that file:
 #
 #   laila secret credential write --secret-file compose/secret.txt > compose/write-credential.txt
 #   chmod 644 compose/write-credential.txt

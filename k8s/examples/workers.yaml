@@ -1,4 +1,4 @@
-# Eight workers that share out tasks and keep a checkpoint, in the namespace of the chart's release `laila`:
+# Eight workers that share out tasks, in the namespace of the chart's release `laila`:
 #
 #   kubectl create configmap workers --from-file=compose/worker.py
 #   sed "s|laila-node:dev|$IMAGE:$TAG|" k8s/examples/workers.yaml | kubectl apply -f -

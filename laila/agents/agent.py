@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import inspect
 import os
 import socket
 import threading
@@ -15,7 +16,7 @@ import time
 import uuid
 import warnings
 import weakref
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Self, TypeVar, cast
 
@@ -31,13 +32,16 @@ from laila.agents.records import (
     MAX_METADATA,
     MAX_RESULT,
     Claim,
+    Failure,
     Registration,
     Result,
     as_json,
     check_capabilities,
     iso,
 )
-from laila.agents.tasks import Status
+from laila.agents.tasks import MAX_RETRY_DELAY, Moment, Status, TaskState
+from laila.agents.wakeups import Watch
+from laila.agents.worker import RunSummary, Work, Worker
 from laila.artifacts import Signer, TrustSet, default_identity
 from laila.artifacts.signing import agent_id_of
 from laila.errors import (
@@ -67,6 +71,9 @@ _MIN_EXPIRY = 0.1
 _MAX_EXPIRY = 30 * 86_400.0
 HEARTBEATS_PER_EXPIRY = 3
 """Heartbeats per expiry: two may be late or lost."""
+DEFAULT_RESULT_AGE = 86_400.0
+"""Seconds for which clean-up spares a finished task by default."""
+_MAX_AGE = 100 * 365 * 86_400.0
 _CLAIM_HEARTBEATS_PER_EXPIRY = 100
 """The most heartbeats per expiry that `claim_task` sends."""
 _INTERRUPTIONS = (KeyboardInterrupt, GeneratorExit)
@@ -107,9 +114,10 @@ def _interruptible(method: _Method) -> _Method:
 class DistributedAgent(AgentDirectory):
     """An agent that registers itself, finds others, claims tasks and exchanges results through shared storage.
 
-    Call `register` once. Then call `heartbeat` more often than every `expiry` seconds, or let `start_heartbeat` do it.
-    An agent that sends no heartbeats expires. Its next heartbeat makes it active again, unless another key has
-    registered its id in the meantime. Thread-safe. An unchecked network volume causes an UnprobedVolume warning.
+    A worker only calls `run`. Any other agent calls `register` once, and then `heartbeat` more often than every
+    `expiry` seconds, or lets `start_heartbeat` do that. An agent that sends no heartbeats expires. Its next heartbeat
+    makes it active again, unless another key has registered its id in the meantime. Thread-safe. An unchecked network
+    volume causes an UnprobedVolume warning.
 
     Example:
         >>> import tempfile
@@ -195,6 +203,8 @@ class DistributedAgent(AgentDirectory):
         self._registration: Registration | None = None
         self._heartbeat_thread: HeartbeatThread | None = None
         self._holdings = Holdings(self._storage, self.expiry)
+        self._releases = Watch(self._leases.next_release)
+        self._workers: set[Worker] = set()
 
     # -- registration and heartbeats ---------------------------------------------------------------------
 
@@ -340,6 +350,75 @@ class DistributedAgent(AgentDirectory):
 
     # -- tasks -------------------------------------------------------------------------------------------
 
+    def run(self, function: Work, tasks: Iterable[str], *, retry_delay: float = 2.0) -> RunSummary:
+        """Work on tasks, beside any number of other workers that are given the same names, until all have ended.
+
+        It registers the agent, and calls `function` for each task that it can claim. A task gets one result, but after
+        an error or a worker's death its function is called again, so make its other effects safe to repeat.
+
+        The worker outlasts an outage of the storage, however long, and keeps a result until it can publish it. While
+        it has nothing to do, it waits for a change. If standard error is a terminal, it shows its progress there.
+
+        `close` makes it return, also from another thread or a signal handler. In the main thread of a program without a
+        handler of its own, SIGTERM interrupts the function, frees the task, and raises SystemExit with the status 143.
+
+        Example:
+            >>> import tempfile
+            >>> from laila.agents import DistributedAgent
+            >>> with DistributedAgent("worker-1", tempfile.mkdtemp()) as agent:
+            ...     agent.run(lambda task: {"output": task.upper()}, ["first", "second"])
+            ...     agent.get_result("second")["result"]
+            RunSummary(finished=2, failed=0, pending=0, published=2)
+            {'output': 'SECOND'}
+
+        Args:
+            function: Takes the name of a task, and returns its result: a JSON-serializable mapping, or None for an
+                empty one. If it raises an exception, that is logged, and the attempt counts towards `max_attempts`.
+            tasks: The names. An iterator may block, and need not end. It is read in another thread, at most 2,000
+                unfinished names ahead. An invalid name from an iterator is logged, and counts as a failed task.
+            retry_delay: Seconds before the first retry of a task whose function has raised an exception. The delay
+                doubles with each failed attempt, up to an hour, and all workers keep to it.
+
+        Returns:
+            How many tasks have finished and failed.
+
+        Raises:
+            BadValue: An argument is invalid.
+            Denied: Another process or key has this agent's id, or the credential may not write.
+            UntrustedSigner: A cluster has finished a task, and this agent has no secret.
+            StorageError: The storage refuses this agent, or cannot be used from the start.
+            Exception: Whatever the iterator has raised, once the tasks that it yielded before have ended.
+        """
+        self._require_open_agent()
+        if not callable(function) or inspect.iscoroutinefunction(function):
+            raise BadValue(
+                "run takes a function and then the tasks; call a coroutine with lambda task: asyncio.run(work(task))"
+            )
+        if isinstance(tasks, str | bytes) or not isinstance(tasks, Iterable):
+            raise BadValue("tasks must be a list or an iterator of names; wrap a single name in a list")
+        worker = Worker(
+            self, function, tasks, _check_seconds("retry_delay", retry_delay, 0.0, MAX_RETRY_DELAY)
+        )
+        self._workers.add(worker)
+        try:
+            return worker.run()
+        finally:
+            self._workers.discard(worker)
+
+    @_interruptible
+    def _prepare_run(self) -> None:
+        """Store the horizon of a new worker loop, and let it watch the other workers before it takes anything over."""
+        if (thread := self._heartbeat_thread) is not None:
+            self._leases.watching_since = thread.started_at
+        if self._holdings.leases:
+            self._send_heartbeat()
+        self._own_claim()
+
+    @_interruptible
+    def _look(self, task_ids: Collection[str], holders: Mapping[str, Claim]) -> dict[str, TaskState]:
+        self._require_open()
+        return self._tasks.look(task_ids, self.agent_id, holders)
+
     def pending_tasks(self, task_ids: Iterable[str]) -> list[str]:
         """Return the given tasks that have neither finished nor failed, in their order.
 
@@ -365,7 +444,8 @@ class DistributedAgent(AgentDirectory):
         self._require_open()
         if isinstance(task_ids, str):
             raise BadValue("task_ids must be a list of names; wrap a single name in a list")
-        return self._tasks.pending([check_name("task", task_id) for task_id in task_ids])
+        names = [check_name("task", task_id) for task_id in task_ids]
+        return self._tasks.pending(names, self.agent_id, self._holdings.leases)
 
     @_interruptible
     def claim_task(self, task_id: str) -> bool:
@@ -388,8 +468,8 @@ class DistributedAgent(AgentDirectory):
 
         Returns:
             Whether this call claimed the task. False if it has finished or failed, or has a live holder, which may be
-            this agent. Also False while this agent leaves a task that it has failed to other workers, and in a
-            pool possibly once for a task that another worker has claimed and released since `pending_tasks`.
+            this agent. Also False while a retry of `run` is not due, while this agent leaves a task that it has failed
+            to other workers, and possibly once for a task that another worker has released since `pending_tasks`.
 
         Raises:
             ArtifactNotFound: The agent is not registered.
@@ -399,11 +479,11 @@ class DistributedAgent(AgentDirectory):
             StorageError: The directory cannot be used. If the claim was written, the next heartbeat releases it.
         """
         self._require_open()
-        if self._tasks.looks_finished(check_name("task", task_id)):
+        if self._tasks.was_taken(check_name("task", task_id)) or self._tasks.looks_finished(task_id):
             return False
-        claim = self._own_claim()
-        self._start_keeper()
-        with self._holdings.changing(task_id) as is_first:
+        with self._holdings.changing(task_id) as is_first:  # from here on, heartbeats list the task
+            claim = self._own_claim()
+            self._start_keeper()
             if self._closed or not is_first or not self._claim(task_id, claim):
                 return False
         if self._closed:  # by another thread or a signal handler, which has missed this task
@@ -434,18 +514,23 @@ class DistributedAgent(AgentDirectory):
             BadName: `task_id` is not a valid name.
             StorageError: The directory cannot be used. The next successful heartbeat releases the task.
         """
-        if not self._closed:  # closing has released all tasks
-            self._release(check_name("task", task_id), error)
+        self._release_for_retry(check_name("task", task_id), error, 0.0)
 
-    def _release(self, task_id: str, error: BaseException | str | None) -> None:
+    @_interruptible
+    def _release_for_retry(self, task_id: str, error: BaseException | str | None, retry_delay: float) -> None:
+        if not self._closed:  # closing has released all tasks
+            self._release(task_id, error, retry_delay)
+
+    def _release(self, task_id: str, error: BaseException | str | None, retry_delay: float = 0.0) -> None:
         with self._holdings.changing(task_id):
             if task_id in self._holdings.tasks:
-                self._holdings.abandoned.setdefault(task_id, "" if error is None else _error_text(error))
+                failure = Failure() if error is None else Failure(_error_text(error), retry_delay)
+                self._holdings.abandoned.setdefault(task_id, failure)
             try:
                 self._storage.require()
                 self._release_if_abandoned(task_id)
             finally:
-                self._holdings.drop(task_id)
+                self._holdings.tasks.discard(task_id)
 
     def _release_if_abandoned(self, task_id: str) -> None:
         if (unwritten := self._holdings.abandoned.get(task_id)) is None:
@@ -453,9 +538,9 @@ class DistributedAgent(AgentDirectory):
         if not self._tasks.looks_finished(task_id):
             if isinstance(unwritten, Claim):  # its request may yet arrive, and must find its place taken
                 self._tasks.claim(task_id, unwritten)
-            self._tasks.release(
-                task_id, self._holdings.leases, unwritten if isinstance(unwritten, str) else ""
-            )
+                unwritten = Failure()
+            if self._tasks.release(task_id, self._holdings.leases, unwritten):
+                self._leases.announce_release()
         self._holdings.abandoned.pop(task_id, None)
 
     def _release_abandoned(self) -> None:
@@ -472,10 +557,11 @@ class DistributedAgent(AgentDirectory):
                 self._release(task_id, error)
         self._holdings.end_lease()
 
+    @_interruptible
     def _own_claim(self) -> Claim:
         """Return the claim of this process, under a lease that was renewed recently."""
         thread = self._heartbeat_thread
-        relies_on_thread = self._storage.is_remote and thread is not None and thread.running
+        relies_on_thread = thread is not None and thread.running
         recently = self._clock.now() - self.expiry * 1000 / (
             2 if relies_on_thread else _CLAIM_HEARTBEATS_PER_EXPIRY
         )
@@ -523,9 +609,11 @@ class DistributedAgent(AgentDirectory):
             self._clock.refresh()
             if (registered := self._registry.usable(self.agent_id)) is not None:
                 self._registry.require_available(registered)
-        record = Result(task_id, self.agent_id, value, iso(self._clock.wall()))
+        # Without heartbeats, the clock of a volume may stand still.
+        at = self._clock.now() if claimed else 0
+        record = Result(task_id, self.agent_id, value, iso(self._clock.wall()), at=at)
         stored = self._tasks.publish(record, self._holdings.leases, claimed=claimed)
-        self._holdings.drop(task_id)
+        self._holdings.tasks.discard(task_id)
         if claimed and self._storage.is_remote:  # the last heartbeat has checked the registration
             return stored.describe() | {"registered": self._registration is not None}
         return self._describe(stored)
@@ -533,9 +621,10 @@ class DistributedAgent(AgentDirectory):
     # -- cleaning up -------------------------------------------------------------------------------------
 
     @_interruptible
-    def remove_tasks(self, status: str) -> list[str]:
-        """Durably remove all finished tasks with their results, or all failed ones. They can then be claimed again.
+    def remove_tasks(self, status: str, *, older_than: float | None = None) -> list[str]:
+        """Durably remove old finished tasks with their results, or failed ones. They can then be claimed again.
 
+        Whatever their age, finished tasks stay while a live worker's `run` may still come to them.
         A task with an untrusted result stays, with a warning, unless this agent has a secret and its signer had none.
 
         Example:
@@ -543,17 +632,19 @@ class DistributedAgent(AgentDirectory):
             >>> from laila.agents import DistributedAgent
             >>> with DistributedAgent("worker-1", tempfile.mkdtemp()) as agent:
             ...     published = agent.publish_result("task-001", {})
-            ...     agent.remove_tasks("finished")
-            ['task-001']
+            ...     agent.remove_tasks("finished"), agent.remove_tasks("finished", older_than=0)
+            ([], ['task-001'])
 
         Args:
             status: "finished" or "failed".
+            older_than: Spare the tasks that have ended within this many seconds. Defaults to a day for finished tasks,
+                so that their results can be read, and to 0 for failed ones.
 
         Returns:
             The names of the removed tasks.
 
         Raises:
-            BadValue: `status` is neither of the two.
+            BadValue: `status` is neither of the two, or `older_than` is negative.
             LockError: The lock timed out, was lost or is unavailable. It is safe to call this again.
             StorageError: The directory cannot be used.
         """
@@ -562,28 +653,47 @@ class DistributedAgent(AgentDirectory):
             raise BadValue(
                 f"the status of the tasks to remove must be 'finished' or 'failed', not {status!r}"
             )
+        if older_than is None:
+            older_than = DEFAULT_RESULT_AGE if status == Status.FINISHED else 0.0
+        min_age = _check_seconds("older_than", older_than, 0.0, _MAX_AGE)
         self._clock.refresh()
-        return [task_id for task_id in self._tasks.task_ids() if self._tasks.remove(task_id, Status(status))]
+        if min_age:
+            self._clock.settle(self.expiry)
+        # Ages are measured from before the horizons are read, so a worker that starts later loses nothing.
+        now = Moment(self._clock.now(), self._clock.wall())
+        task_ids = self._tasks.task_ids()
+        if status == Status.FINISHED and (horizon := self._leases.horizon(self._expiry_of)) is not None:
+            min_age = max(min_age, (now.at - horizon) / 1000, _MIN_EXPIRY)
+        return [task_id for task_id in task_ids if self._tasks.remove(task_id, Status(status), min_age, now)]
+
+    def _expiry_of(self, agent_id: str) -> float:
+        stored = self._registry.usable(agent_id)
+        return self.expiry if stored is None else stored.registration.expiry
 
     @_interruptible
-    def remove_expired_agents(self) -> list[str]:
+    def remove_expired_agents(self, *, older_than: float = 0.0) -> list[str]:
         """Durably remove the agents that have expired or deregistered, and hold no task.
 
         Their results stay readable. An agent that was only paused registers again with its next heartbeat.
         An untrusted agent is removed only if this agent has a secret, and that one had none.
 
+        Args:
+            older_than: Spare the agents that were alive within this many seconds.
+
         Returns:
             The ids of the removed agents.
 
         Raises:
+            BadValue: `older_than` is negative.
             LockError: The lock timed out, was lost or is unavailable. It is safe to call this again.
             StorageError: The directory cannot be used.
         """
+        min_age = _check_seconds("older_than", older_than, 0.0, _MAX_AGE)
         holders = {task["agent_id"] for task in self.tasks()}
         expiries = self._registry.removable_expiries()
         self._leases.remove_expired(expiries, holders)
         idle = sorted(expiries.keys() - holders)
-        removed = [agent_id for agent_id in idle if self._registry.remove_unless_active(agent_id)]
+        removed = [agent_id for agent_id in idle if self._registry.remove_unless_active(agent_id, min_age)]
         if removed and self._summary is not None:
             self._summary.merge_all()
         return removed
@@ -597,6 +707,8 @@ class DistributedAgent(AgentDirectory):
         exception other than Ctrl-C ends a `with` block, the attempts count as failed.
         """
         self._closed = True
+        for worker in self._workers.copy():
+            worker.wake()
         self._call.must_close = self._call.is_running
         if not self._call.must_close:
             self._storage.close(self._leave)
@@ -632,9 +744,12 @@ class DistributedAgent(AgentDirectory):
         if isinstance(getattr(self, "_storage", None), VolumeStorage):
             super().close()
 
-    def _require_open(self) -> None:
+    def _require_open_agent(self) -> None:
         if self._closed:
             raise Closed(f"agent {self.agent_id!r} was closed; create a new DistributedAgent")
+
+    def _require_open(self) -> None:
+        self._require_open_agent()
         super()._require_open()
 
     def _require_writer(self) -> None:

@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-import contextlib
-import os
 import shlex
 import time
-from collections.abc import Callable
 from functools import partial
 from operator import itemgetter
 from typing import Any
@@ -20,6 +17,7 @@ from laila.agents.registry import AgentRegistry
 from laila.agents.signed_files import AgentFiles
 from laila.agents.storage import AgentStorage
 from laila.agents.summary import AgentSummary
+from laila.agents.task_logs import Wait, poll_pauses
 from laila.agents.tasks import Status, StoredResult, Tasks
 from laila.artifacts import TrustSet
 from laila.errors import (
@@ -34,13 +32,11 @@ from laila.system.keyring import Secret, cluster_keyring
 from laila.system.name_rules import check_name
 from laila.tables.opening import Storage, directory_of, open_table, table_opener
 
-_FIRST_POLL = 0.002
-_POLL_FACTOR = 1.6
-_MAX_POLL = 0.25
-MAX_WAIT = 5.0
-"""A task can be given up without a write to it, when the worker of its last attempt dies."""
+MAX_WAIT = 60.0
 _MAX_WAITING_THREADS = 64
 """A coroutine needs a thread to wait for a change. When this many do, the others poll."""
+_MAX_THREAD_WAIT = 5.0
+"""Seconds for which the thread of a cancelled coroutine may go on waiting."""
 
 _waiting_coroutines: set[_Pauses] = set()
 
@@ -52,18 +48,19 @@ class _Pauses:
         if not isinstance(timeout, int | float) or not timeout >= 0:
             raise BadValue(f"a timeout must be a non-negative number of seconds, not {timeout!r}")
         self._end = time.monotonic() + timeout
-        self._poll = _FIRST_POLL
+        self._polls = poll_pauses()
 
     def are_over(self) -> bool:
         return time.monotonic() >= self._end
 
     def next_poll(self) -> float:
-        pause = self._poll
-        self._poll = min(pause * _POLL_FACTOR, _MAX_POLL)
-        return self._within_timeout(pause)
+        return self._within_timeout(next(self._polls))
 
-    def next_wait(self) -> float:
-        return self._within_timeout(MAX_WAIT)
+    def wait(self, wait: Wait, seconds: float) -> None:
+        """Return after a change, after these seconds, or at the timeout."""
+        end = time.monotonic() + self._within_timeout(seconds)
+        while (left := end - time.monotonic()) > 0 and not wait(left):
+            pass
 
     def _within_timeout(self, seconds: float) -> float:
         return max(0.0, min(seconds, self._end - time.monotonic()))
@@ -114,7 +111,7 @@ class AgentDirectory(Closable):
             else None
         )
         self._leases = Leases(storage)
-        self._tasks = Tasks(storage.logs, storage.signatures, self._leases.is_alive, self._clock.now)
+        self._tasks = Tasks(storage.logs, storage.signatures, self._leases.alive, self._clock.now)
 
     def close(self) -> None:
         """Close the connections to a pool. Idempotent."""
@@ -220,47 +217,55 @@ class AgentDirectory(Closable):
                 are raised too; if the task can run again, only when the time is up.
         """
         pauses = self._pauses(timeout)
-        while True:
-            result, wait = self._look_for_result(task_id)
-            if result is not None:
-                return result
+        while (result := self._poll_result(task_id)) is None:
+            wait, seconds = self._next_change(task_id)
             if pauses.are_over():
                 raise self._no_result(task_id, timeout)
-            if wait is None:
-                time.sleep(pauses.next_poll())
-            else:
-                wait(pauses.next_wait())
+            pauses.wait(wait, seconds)
+        return result
 
     async def wait_result_async(self, task_id: str, timeout: float | None = None) -> dict[str, Any]:
         """`wait_result` for coroutines. It reads in a thread, so a slow volume does not block the event loop."""
         import asyncio  # importing it costs more than this module, and only this method needs it
 
         pauses = self._pauses(timeout)
-        while True:
-            result, wait = await asyncio.to_thread(self._look_for_result, task_id)
-            if result is not None:
-                return result
+        while (result := await asyncio.to_thread(self._poll_result, task_id)) is None:
+            wait, seconds = await asyncio.to_thread(self._next_change, task_id)
             if pauses.are_over():
                 raise await asyncio.to_thread(self._no_result, task_id, timeout)
-            if wait is None or len(_waiting_coroutines) >= _MAX_WAITING_THREADS:
+            if not self._storage.is_remote or len(_waiting_coroutines) >= _MAX_WAITING_THREADS:
                 await asyncio.sleep(pauses.next_poll())
                 continue
             _waiting_coroutines.add(pauses)
             try:
-                await in_thread(partial(wait, pauses.next_wait()))
+                await in_thread(partial(pauses.wait, wait, min(seconds, _MAX_THREAD_WAIT)))
             finally:
                 _waiting_coroutines.discard(pauses)
+        return result
 
     def _pauses(self, timeout: float | None) -> _Pauses:
         return _Pauses(self.timeout if timeout is None else timeout)
 
-    def _look_for_result(
-        self, task_id: str
-    ) -> tuple[dict[str, Any] | None, Callable[[float], object] | None]:
-        """Return a task's result if it has one, and the function that waits for its next change, if one can."""
-        self._require_open()
-        wait = self._storage.logs.next_change(check_name("task", task_id))
-        return self._poll_result(task_id), wait
+    def _next_change(self, task_id: str) -> tuple[Wait, float]:
+        """Return the function that waits for a change of a task without a usable result, and for how many seconds.
+
+        Raises DeadlineExceeded if the task has been given up, or the error of its result if that is final.
+        """
+        wait = self._storage.logs.next_change(task_id)
+        state = self._tasks.state(task_id)
+        if state.is_pending:
+            # A task can be given up without a write to it, when the worker of its last attempt dies.
+            seconds = MAX_WAIT if state.until is None else (state.until - self._clock.now()) / 1000
+            return wait, min(seconds, MAX_WAIT)
+        if (
+            self.get_result(task_id) is None
+            and (task := self._tasks.describe(task_id))["status"] == Status.FAILED
+        ):
+            raise DeadlineExceeded(
+                f"task {task_id!r} was given up after {task['failures'][-1]}. Fix the cause, run `laila agents --store "
+                f"{shlex.quote(self.shared_path)} --remove failed`, and start a worker"
+            )
+        return wait, 0.0
 
     def _no_result(self, task_id: str, timeout: float | None) -> ArtifactError | DeadlineExceeded:
         try:
@@ -273,23 +278,10 @@ class AgentDirectory(Closable):
         )
 
     def _poll_result(self, task_id: str) -> dict[str, Any] | None:
-        # Opening a directory makes a network file system revalidate it with the server. Looking up a name in it may be
-        # answered from the client's cache.
-        if isinstance(self._storage, VolumeStorage):
-            with contextlib.suppress(OSError):  # reading the directory next reports the error
-                os.close(os.open(self._storage.files.results, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC))
         try:
-            result = self.get_result(task_id)
-        except ArtifactError:
-            if self._tasks.describe(task_id)["status"] in (Status.FAILED, Status.UNTRUSTED):
-                raise
-            return None  # workers run a task with an unusable result again
-        if result is None and (task := self._tasks.describe(task_id))["status"] == Status.FAILED:
-            raise DeadlineExceeded(
-                f"task {task_id!r} was given up after {task['failures'][-1]}. Fix the cause, run `laila agents --store "
-                f"{shlex.quote(self.shared_path)} --remove failed`, and start a worker"
-            )
-        return result
+            return self.get_result(task_id)
+        except ArtifactError:  # workers run a task with an unusable result again
+            return None
 
 
 def _open_storage(

@@ -3,30 +3,56 @@
 A process takes a lease before its first claim, and all its claims name it. The lease is the last heartbeat
 of that process alone, so a forked child has its own. Removing it ends all its claims at once.
 
-A restored directory may contain claims that their process has long ended. So the process counts its writes to the
-lease, writes it whenever it ends a claim, and abandons it if it finds a lower count there.
+A heartbeat keeps alive only what its process still holds, because a failover or a restore can bring back a claim that
+has long ended. So heartbeats are counted and list the held tasks, and a claim has the count of the last one before it:
+
+    heartbeat 7 lists nothing
+    the claim of "report" has the count 7    alive, because the lease has no later heartbeat
+    heartbeat 8 lists "report"               alive, because it is listed
+    the result is published, and then lost
+    heartbeat 9 lists nothing                the claim has ended, and any worker may take the task
 
 Work that holds the GIL stops the heartbeat thread. A keeper process then renews the lease (laila.agents.keeper).
 
 An outage of the storage stops all heartbeats. So an agent whose own were interrupted gives the others one more expiry.
+
+Idle workers wait for one record beside the leases, which whoever frees a task writes anew: `announce_release`.
 """
 
 from __future__ import annotations
 
 import contextlib
+import math
 import threading
 import time
-from collections.abc import Container, Iterator, Mapping
+import uuid
+from collections.abc import Callable, Collection, Container, Iterator, Mapping
+from dataclasses import replace
+from typing import NamedTuple
 
 from laila.agents.keeper.client import Keeper
-from laila.agents.liveness import Heartbeat, HeartbeatThread
-from laila.agents.records import Claim
+from laila.agents.liveness import Heartbeat, HeartbeatThread, task_digest
+from laila.agents.records import Claim, Failure
 from laila.agents.storage import AgentStorage
+from laila.agents.task_logs import Wait
 from laila.errors import LailaError
 from laila.system.forks import connected, unlocked_in_child
 
 MAX_EXPIRIES = 64
 """Expiries without a heartbeat after which even a running process counts as stuck."""
+_LAST_RELEASE = "last-release"
+_LOOKS_PER_EXPIRY = 4
+
+
+class LiveLease(NamedTuple):
+    """The last heartbeat of a lease that has not expired, and the time at which to check that again."""
+
+    beat: Heartbeat
+    until: int
+
+    def holds(self, task_id: str, claim: Claim) -> bool:
+        """Whether a claim under this lease is alive."""
+        return self.beat.count <= claim.renewals or task_digest(task_id) in self.beat.held
 
 
 class Leases:
@@ -36,31 +62,72 @@ class Leases:
         self._leases = storage.leases
         self._clock = storage.clock
         self.own_heartbeats: HeartbeatThread | None = None
+        self.watching_since = -math.inf
+        """The monotonic time at which a worker has started. It cannot know about an outage before that."""
 
-    def is_alive(self, claim: Claim) -> bool:
-        """Whether a claim still holds."""
-        name = _name(claim)
+    def alive(self, claims: Collection[Claim]) -> dict[str, LiveLease]:
+        """Return the leases of these claims that have not expired, by their ids. It reads them all at once."""
+        by_name = {_name(claim): claim for claim in claims}
+        if not by_name:
+            return {}
         self._clock.refresh()
-        self._clock.settle(claim.expiry)
-        now = self._clock.now()  # before the heartbeat is read, in case this process is paused in between
-        beat = self._leases.read(name)
-        if beat is None:
-            return False
+        self._clock.settle(min(claim.expiry for claim in claims))
+        now = self._clock.now()  # before the heartbeats are read, in case this process is paused in between
+        alive = {}
+        for (name, claim), beat in zip(by_name.items(), self._leases.read_many(list(by_name)), strict=True):
+            if beat is not None and (until := self._alive_until(name, beat, claim.expiry, now)):
+                alive[claim.lease] = LiveLease(beat, until)
+        return alive
+
+    def _alive_until(self, name: str, beat: Heartbeat, expiry: float, now: int) -> int | None:
         self._clock.advance_to(beat.at)
         age = (now - beat.at) / 1000
-        if age < claim.expiry or self._leases.written_within(name, claim.expiry):
-            return True
-        outage = None if self.own_heartbeats is None else self.own_heartbeats.outage_age(claim.expiry)
+        if age < expiry:
+            return beat.at + math.ceil(expiry * 1000)
+        if (rest := self.watching_since + expiry - time.monotonic()) > 0:
+            return now + math.ceil(rest * 1000)
+        if self._leases.written_within(name, expiry) or self._is_excused(name, age, expiry):
+            return now + math.ceil(expiry * 1000 / _LOOKS_PER_EXPIRY)
+        return None
+
+    def _is_excused(self, name: str, age: float, expiry: float) -> bool:
+        """Whether an outage that this agent has seen may be why a lease has no recent heartbeat."""
+        outage = None if self.own_heartbeats is None else self.own_heartbeats.outage_age(expiry)
         if outage is None:
             return False
-        patience = outage + 2 * claim.expiry  # an outage does not excuse a lease that had long expired
+        patience = outage + 2 * expiry  # an outage does not excuse a lease that had long expired
         return age < patience or self._leases.written_within(name, patience)
+
+    def horizon(self, expiry_of: Callable[[str], float]) -> int | None:
+        """Return the earliest horizon of the live leases, if any has one. `expiry_of` takes the id of an agent."""
+        leases = self._all()
+        now = self._clock.refresh()
+        beats = self._leases.read_many([name for name, _, _ in leases])
+        horizons = [
+            beat.horizon
+            for (name, owner, _), beat in zip(leases, beats, strict=True)
+            if beat is not None and beat.horizon and self._alive_until(name, beat, expiry_of(owner), now)
+        ]
+        return min(horizons, default=None)
+
+    def announce_release(self) -> None:
+        """Wake the idle workers. Without this, they would find a free task only at their next look."""
+        with contextlib.suppress(LailaError):
+            self._leases.write(_LAST_RELEASE, Heartbeat(uuid.uuid4().hex, 0, 0))
+
+    def next_release(self) -> Wait:
+        """Return a function that waits for the next `announce_release` of any process."""
+        return self._leases.next_change(_LAST_RELEASE)
 
     def revoke(self, agent_id: str, *, keep_instance: str = "") -> None:
         """End the leases of an agent, except those that were taken under one of its registrations."""
-        for name, owner, instance in self._all():
-            if owner == agent_id and instance != keep_instance:
-                self._leases.remove(name)
+        names = [
+            name for name, owner, instance in self._all() if owner == agent_id and instance != keep_instance
+        ]
+        for name in names:
+            self._leases.remove(name)
+        if names:
+            self.announce_release()
 
     def remove_expired(self, expiries: Mapping[str, float], holders: Container[str]) -> None:
         """Remove the expired leases of the agents in `expiries`. Those in `holders` hold tasks, and may be busy."""
@@ -85,8 +152,10 @@ class Holdings:
         """The tasks that were claimed, and neither finished nor released. They may have been taken over."""
         self.leases: set[str] = set()
         """The ids of all leases taken here. A claim that outlives its lease still counts until it is taken over."""
-        self.abandoned: dict[str, Claim | str] = {}
-        """The tasks that must still be released, each with the claim or the error that could not be written."""
+        self.abandoned: dict[str, Claim | Failure] = {}
+        """The tasks that must still be released, each with the claim or the failure that could not be written."""
+        self.horizons: dict[object, int] = {}
+        """For each running worker loop, the time from which on clean-up must spare finished tasks."""
         self.keeper = Keeper(expiry, MAX_EXPIRIES * expiry)
         self._changing: list[str] = []
         self._changing_mutex = unlocked_in_child(threading.RLock())
@@ -94,7 +163,7 @@ class Holdings:
         self._is_remote = storage.is_remote
         self._mutex = unlocked_in_child(threading.RLock())
         self._claim: Claim | None = None
-        self._beat = Heartbeat("", 0, 0)
+        self._renewals = 0
         connected.add(self)
 
     def leave_to_parent(self) -> None:
@@ -102,6 +171,7 @@ class Holdings:
         self.leases = set()
         self._claim = None
         self.abandoned = {}
+        self.horizons = {}
         self._changing = []
 
     @contextlib.contextmanager
@@ -124,7 +194,7 @@ class Holdings:
     def claim_if_renewed_since(self, at: float) -> Claim | None:
         """The claim that names the lease, if that has a heartbeat from this time or later. Raises StorageError."""
         with self._mutex:
-            if self._beat.at < at:
+            if self._claim is None or self._claim.at < at:
                 return None
             return self._claim if self._is_remote else self._intact_claim()
 
@@ -133,10 +203,8 @@ class Holdings:
         with self._mutex:
             if self._claim is not None:
                 return self._claim
-            self._write(claim, at)
             self.leases.add(claim.lease)
-            self._claim = claim
-            return claim
+            return self._write(claim, at)
 
     def renew(self, at: int) -> None:
         """Write a heartbeat to the lease, if there is one. Raises StorageError."""
@@ -150,15 +218,6 @@ class Holdings:
             if (claim := self._claim) is not None and (renewal := self._stored.renewal(_name(claim))):
                 self.keeper.report(began, renewal)
 
-    def drop(self, task_id: str) -> None:
-        """Record that a task was finished or released."""
-        with self._mutex:
-            if task_id in self.tasks:
-                self.tasks.discard(task_id)
-                if not self._is_remote:
-                    with contextlib.suppress(LailaError):  # the next heartbeat reports the error
-                        self.renew(self._beat.at)
-
     def end_lease(self) -> None:
         with self._mutex, contextlib.suppress(LailaError):  # then it expires
             if (claim := self._claim) is not None:
@@ -167,17 +226,23 @@ class Holdings:
                 self._stored.remove(_name(claim))
 
     def _intact_claim(self) -> Claim | None:
-        """The claim that names the lease. A lease that was removed or replaced by an older one is ended."""
-        if (claim := self._claim) is not None:
-            found = self._stored.read(_name(claim))
-            if found is None or found.count < self._beat.count:
-                self.end_lease()
+        """The claim that names the lease. A lease that was removed is ended."""
+        if (claim := self._claim) is not None and self._stored.read(_name(claim)) is None:
+            self.end_lease()
         return self._claim
 
-    def _write(self, claim: Claim, at: int) -> None:
-        beat = Heartbeat(claim.lease, self._beat.count + 1, at)
-        self._stored.write(_name(claim), beat)
-        self._beat = beat
+    def _write(self, claim: Claim, at: int) -> Claim:
+        """Write a heartbeat, and return the claim to use until the next one."""
+        # A write that fails may still arrive, so later claims must not count on being listed in it.
+        self._renewals += 1
+        if self._claim is not None:
+            self._claim = replace(claim, renewals=self._renewals)
+        # A task joins `tasks` before it leaves `_changing`, so this order misses none.
+        held = frozenset(map(task_digest, [*self._changing.copy(), *self.tasks.copy()]))
+        horizon = min(self.horizons.copy().values(), default=0)
+        self._stored.write(_name(claim), Heartbeat(claim.lease, self._renewals, at, held, horizon))
+        self._claim = replace(claim, renewals=self._renewals, at=at)
+        return self._claim
 
 
 def _name(claim: Claim) -> str:

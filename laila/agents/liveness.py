@@ -275,7 +275,8 @@ class HeartbeatThread:
         self.interval = interval
         self.last_error: LailaError | None = None
         self._max_gap = interval + tolerance
-        self._succeeded_at = time.monotonic()
+        self.started_at = time.monotonic()
+        self._succeeded_at = self.started_at
         self._outage = (-math.inf, -math.inf)
         self._beat = weakref.WeakMethod(beat)
         self._stop = threading.Event()
@@ -327,25 +328,43 @@ def write_in_place(path: Path, data: bytes = b"", flags: int = 0) -> None:
         os.write(file, data)  # other clients of a network file system see it only after the close
 
 
-_LINE = re.compile(rb"laila beat 1 ([0-9a-f]{32}) ([0-9]{15}) ([0-9]{15}) ([0-9a-f]{8})\n")
-_SIZE = 87
+_LINE = re.compile(
+    rb"laila beat 1 (?P<instance>[0-9a-f]{32}) (?P<count>[0-9]{15}) (?P<at>[0-9]{15})"
+    rb"(?: (?P<horizon>[0-9]{15}):(?P<held>(?:[0-9a-f]{8})*+))? (?P<checksum>[0-9a-f]{8})\n"
+)
+_MAX_SIZE = 16 << 20
+_PAGE = 4096
 _ATTEMPTS = 4  # a line that is being rewritten is whole a moment later
+
+
+def task_digest(task_id: str) -> int:
+    """Return the number by which a heartbeat lists a task."""
+    return zlib.crc32(task_id.encode())
 
 
 @dataclass(frozen=True, slots=True)
 class Heartbeat:
-    """One heartbeat of an agent.
+    """One heartbeat of an agent, or of a lease (leases.py).
 
-    `instance` identifies the agent's run (32 hex digits), `count` is the number of heartbeats so far, and `at` is the
-    time in milliseconds by the volume's clock.
+    Attributes:
+        instance: Identifies the agent's run, or the lease, in 32 hex digits.
+        count: The number of heartbeats so far.
+        at: The time in milliseconds by the storage's clock.
+        held: For a lease, the `task_digest` of each task that its process holds.
+        horizon: For a lease, the time from which on clean-up must spare finished tasks, or 0.
     """
 
     instance: str
     count: int
     at: int
+    held: frozenset[int] = frozenset()
+    horizon: int = 0
 
     def encode(self) -> bytes:
-        line = f"laila beat 1 {self.instance} {self.count:015d} {self.at:015d}".encode("ascii")
+        text = f"laila beat 1 {self.instance} {self.count:015d} {self.at:015d}"
+        if self.held or self.horizon:
+            text += f" {self.horizon:015d}:" + "".join(f"{digest:08x}" for digest in self.held)
+        line = text.encode("ascii")
         return line + b" %08x\n" % zlib.crc32(line)
 
     @classmethod
@@ -357,20 +376,26 @@ class Heartbeat:
                 time.sleep(0.002)
             try:
                 with reported_unless_missing(f"read {path}"), closing(os.open(path, flags)) as file:
-                    line = os.read(file, _SIZE + 1)
+                    data = os.read(file, _PAGE)
+                    if len(data) == _PAGE and b"\n" not in data:
+                        data += os.read(file, _MAX_SIZE)
             except FileNotFoundError:
                 return None
-            if (beat := cls.parse(line)) is not None:
+            if (beat := cls.parse(data)) is not None:
                 return beat
         return None
 
     @classmethod
-    def parse(cls, line: bytes) -> Heartbeat | None:
-        match = _LINE.fullmatch(line)
+    def parse(cls, data: bytes) -> Heartbeat | None:
+        """Parse the first line. A file is never truncated, so the end of a longer heartbeat may follow it."""
+        match = _LINE.match(data)
         if (
             match is None
-            or int(match[3]) > MAX_TIME
-            or int(match[4], 16) != zlib.crc32(line[: match.start(4) - 1])
+            or int(match["at"]) > MAX_TIME
+            or int(match["checksum"], 16) != zlib.crc32(data[: match.start("checksum") - 1])
         ):
             return None
-        return cls(match[1].decode(), int(match[2]), int(match[3]))
+        digits = match["held"] or b""
+        held = frozenset(int(digits[start : start + 8], 16) for start in range(0, len(digits), 8))
+        horizon = int(match["horizon"] or 0)
+        return cls(match["instance"].decode(), int(match["count"]), int(match["at"]), held, horizon)

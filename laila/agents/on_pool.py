@@ -4,7 +4,7 @@ When the worker "ann" runs the task "image-1", it writes these rows:
 
     agents/ann                  `register` stores its signed registration
     beats/ann                   its heartbeat, which shows others that the agent is active
-    leases/ann.INSTANCE.LEASE   the heartbeat of this very process; its claims last while this row is renewed
+    leases/ann.INSTANCE.LEASE   the heartbeat of this very process; it lists the tasks whose claims it keeps alive
     tasks/image-1               `claim_task` creates the row with the log [claim], on the condition that there is none
     tasks/image-1               `publish_result` replaces it with [claim, result], on the condition that it is unchanged
 
@@ -33,7 +33,7 @@ import msgspec
 from laila.agents.liveness import AgentClock, Heartbeat
 from laila.agents.signatures import Signatures
 from laila.agents.storage import AgentStorage, RegistrationChange
-from laila.agents.task_logs import Record, TaskLogs
+from laila.agents.task_logs import Record, TaskLogs, Wait
 from laila.artifacts import TrustSet
 from laila.errors import ArtifactError
 from laila.pools.table import ANY_VERSION, StoredRow, Table
@@ -111,8 +111,16 @@ class _HeartbeatRows:
     def read(self, name: str) -> Heartbeat | None:
         return self._read(f"{self.space}/{name}")
 
+    def read_many(self, names: Sequence[str]) -> list[Heartbeat | None]:
+        return list(map(self._parse, self.table.get([f"{self.space}/{name}" for name in names])))
+
+    def next_change(self, name: str) -> Wait:
+        return self.table.next_change(f"{self.space}/{name}", patient=True)
+
     def _read(self, key: str) -> Heartbeat | None:
-        (row,) = self.table.get([key])
+        return self._parse(self.table.get([key])[0])
+
+    def _parse(self, row: StoredRow | None) -> Heartbeat | None:
         if row is None:
             return None
         beat = Heartbeat.parse(bytes(row.value))
@@ -233,8 +241,8 @@ class _TaskRows(TaskLogs):
             if status_byte is not None
         }
 
-    def next_change(self, task_id: str) -> Callable[[float], object]:
-        return self._table.next_change(f"{TASKS}/{task_id}")
+    def next_change(self, task_id: str, *, patient: bool = False) -> Wait:
+        return self._table.next_change(f"{TASKS}/{task_id}", patient=patient)
 
     def was_taken(self, task_id: str) -> bool:
         taken = task_id in self._taken
@@ -249,6 +257,10 @@ class _TaskRows(TaskLogs):
     def read(self, task_id: str) -> Iterator[Record]:
         (row,) = self._table.get([f"{TASKS}/{task_id}"])
         return iter(self._log(task_id, row) if row else ())
+
+    def read_many(self, task_ids: Sequence[str]) -> list[list[Record]]:
+        stored = self._table.get([f"{TASKS}/{task_id}" for task_id in task_ids])
+        return [self._log(task_id, row) if row else [] for task_id, row in zip(task_ids, stored, strict=True)]
 
     def _log(self, task_id: str, row: StoredRow) -> list[Record]:
         location = f"{self._table.location}#{TASKS}/{task_id}"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -13,7 +13,7 @@ from laila.agents.liveness import Heartbeat, VolumeClock, write_in_place
 from laila.agents.records import REMOVED, marker_of
 from laila.agents.signed_files import BEAT_SUFFIX, AgentFiles, FencedHold
 from laila.agents.storage import AgentStorage, RegistrationChange
-from laila.agents.task_logs import Record, VolumeTaskLogs
+from laila.agents.task_logs import Record, VolumeTaskLogs, Wait, polling
 from laila.errors import ArtifactError
 from laila.stores.shared.store_directory import SUFFIX, names_in
 from laila.system.clock import Clock
@@ -83,6 +83,12 @@ class _HeartbeatFiles:
     def read(self, name: str) -> Heartbeat | None:
         path = self._path(name)
         return self.files.read_current(path, partial(Heartbeat.read, path))
+
+    def read_many(self, names: Sequence[str]) -> list[Heartbeat | None]:
+        return list(map(self.read, names))
+
+    def next_change(self, name: str) -> Wait:
+        return polling(partial(self.read, name), patient=True)
 
     def write(self, name: str, beat: Heartbeat) -> None:
         if not self.directory.is_dir():

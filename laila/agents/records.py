@@ -1,7 +1,7 @@
 """Registrations, claims and results as JSON: the format of public MAIF programs, with additional keys.
 
-The times `registered_at` and `timestamp` are for people. They are from the writer's wall clock, and no decision depends
-on them.
+The times `registered_at` and `timestamp` are for people. They are from the writer's wall clock, and can at most make a
+clean-up spare a result for longer. The times `at` are in milliseconds by the storage's clock.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ import re
 from collections.abc import Iterable, Mapping
 from dataclasses import asdict, dataclass, field
 from datetime import UTC, datetime
-from typing import Any
+from typing import Any, NamedTuple
 
 from laila.artifacts.canonical import check_keys, json_bytes
 from laila.errors import BadValue, LimitExceeded, UnsupportedType
@@ -81,13 +81,14 @@ class Registration:
 
 @dataclass(frozen=True, slots=True)
 class Result:
-    """The result that an agent published for a task. `lease` is that of the claim which it ends, if any."""
+    """The result that an agent published for a task. If it ends a claim, it has that one's `lease`, and an `at`."""
 
     task_id: str
     agent_id: str
     result: dict[str, Any]
     timestamp: str
     lease: str = field(default="", compare=False)
+    at: int = field(default=0, compare=False)
 
     def text(self) -> str:
         return json.dumps(asdict(self), ensure_ascii=False)
@@ -102,8 +103,9 @@ class Result:
 class Claim:
     """A process's claim of the task in whose log it is, or the release of that claim.
 
-    `instance` is that of the agent's registration, and `lease` the id of the process's lease. A release with an `error`
-    records a failed attempt.
+    `instance` is that of the agent's registration, and `lease` the id of the process's lease. `renewals` and `at` are
+    the count and the time of the lease's last heartbeat before the claim. A release with an `error` records a failed
+    attempt at the time `at`, and the next one may begin `delay` seconds later.
     """
 
     agent_id: str
@@ -114,19 +116,31 @@ class Claim:
     max_attempts: int
     released: bool = False
     error: str = ""
+    renewals: int = 0
+    at: int = 0
+    delay: float = 0.0
 
     def text(self) -> str:
         return json.dumps(asdict(self))
 
     @staticmethod
-    @functools.lru_cache(maxsize=256)  # a process makes the same claim for all its tasks
+    @functools.lru_cache(maxsize=256)  # between two heartbeats, a process makes the same claim for all tasks
     def parse(text: str) -> Claim:
         """Parse a claim. Raises ValueError."""
         claim = build(Claim, _object(text), "the text", others=True)
         check_name("agent", claim.agent_id)
         if not (_ID.fullmatch(claim.instance) and _ID.fullmatch(claim.lease) and 0 < claim.expiry < math.inf):
             raise ValueError("its instance, lease or expiry is invalid")
+        if not 0 <= claim.delay < math.inf:
+            raise ValueError("its delay is invalid")
         return claim
+
+
+class Failure(NamedTuple):
+    """Why an attempt has failed, and the seconds before the first retry. Without an `error`, it has not failed."""
+
+    error: str = ""
+    retry_delay: float = 0.0
 
 
 def ends_other_claim(record: Claim | Result, lease: str) -> bool:

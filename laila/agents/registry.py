@@ -234,11 +234,13 @@ class AgentRegistry:
         """Whether this agent has written a later registration, so that this one must have been restored."""
         return stored.registration.sequence < self._written
 
-    def remove_unless_active(self, agent_id: str) -> bool:
-        """Remove an agent that has expired or deregistered. Return whether it was removed."""
+    def remove_unless_active(self, agent_id: str, min_age: float) -> bool:
+        """Remove an agent that has expired or deregistered, unless it was alive within `min_age` seconds."""
         with self._storage.changing(agent_id) as change:
-            stored = self._removable(agent_id)
-            return stored is not None and self.describe([stored])[0]["status"] != ACTIVE and change.remove()
+            if (stored := self._removable(agent_id)) is None:
+                return False
+            (agent,) = self.describe([stored])
+            return agent["status"] != ACTIVE and agent["age"] >= min_age and change.remove()
 
     def removable_expiries(self) -> dict[str, float]:
         """Return the expiry of each agent that this one may remove once it has expired."""

@@ -5,13 +5,13 @@ The caller has checked all names. All methods raise the errors of the storage.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from typing import Protocol
 
 from laila.agents.liveness import AgentClock, Heartbeat
 from laila.agents.signatures import Signatures
-from laila.agents.task_logs import Record, TaskLogs
+from laila.agents.task_logs import Record, TaskLogs, Wait
 from laila.errors import ArtifactError
 
 
@@ -20,10 +20,14 @@ class Heartbeats(Protocol):
 
     def names(self) -> list[str]: ...
     def read(self, name: str) -> Heartbeat | None: ...
+    def read_many(self, names: Sequence[str]) -> list[Heartbeat | None]: ...
     def write(self, name: str, beat: Heartbeat) -> None: ...
     def remove(self, name: str) -> None: ...
     def written_within(self, name: str, seconds: float) -> bool:
         """Whether a heartbeat is known to be younger than this, whatever time it contains."""
+
+    def next_change(self, name: str) -> Wait:
+        """Return a function that waits patiently until another heartbeat is written under a name."""
 
     def renewal(self, name: str) -> Callable[[], object] | None:
         """Return a picklable function with which another process makes `written_within` true, if one can."""

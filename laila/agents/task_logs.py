@@ -20,8 +20,10 @@ import contextlib
 import hashlib
 import itertools
 import os
+import time
 import zlib
 from abc import ABC, abstractmethod
+from collections import deque
 from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -37,6 +39,34 @@ _TOMBSTONE = b"laila: this task is being removed\n"
 _VOID = b"laila: this record was withdrawn\n"
 _RESERVE = 32 << 10
 """Bytes that are set aside, so that tombstones can be written on a full volume."""
+_KEPT_SOURCES = 4
+_FIRST_POLL = 0.002
+_FIRST_PATIENT_POLL = 0.05
+_POLL_FACTOR = 1.6
+_MAX_POLL = 0.25
+
+Wait = Callable[[float], bool]
+"""Waits for at most some seconds, and returns whether something has changed. It may return False earlier."""
+
+
+def poll_pauses(first: float = _FIRST_POLL) -> Iterator[float]:
+    """Yield the seconds between two looks at a volume, which tells nobody about the writes of other machines."""
+    pause = first
+    while True:
+        yield pause
+        pause = min(pause * _POLL_FACTOR, _MAX_POLL)
+
+
+def polling(read: Callable[[], object], *, patient: bool) -> Wait:
+    """Return a function that waits until `read` returns something else than now."""
+    before = read()
+    pauses = poll_pauses(_FIRST_PATIENT_POLL if patient else _FIRST_POLL)
+
+    def wait(seconds: float) -> bool:
+        time.sleep(max(0.0, min(next(pauses), seconds)))
+        return read() != before
+
+    return wait
 
 
 @dataclass(slots=True)
@@ -82,12 +112,16 @@ class TaskLogs(ABC):
     def remove(self, task_id: str, log: Sequence[Record]) -> bool:
         """Durably remove a task. Return False if its log is no longer `log`."""
 
+    @abstractmethod
+    def next_change(self, task_id: str, *, patient: bool = False) -> Wait:
+        """Return a function that waits until a task is no longer as it is now. A `patient` one polls less often."""
+
+    def read_many(self, task_ids: Sequence[str]) -> list[list[Record]]:
+        """Return the logs of some tasks."""
+        return [list(self.read(task_id)) for task_id in task_ids]
+
     def expected(self, task_id: str) -> list[Record] | None:
         """Return a guess at a task's log that saves a read before an append. Each guess is returned once."""
-        return None
-
-    def next_change(self, task_id: str) -> Callable[[float], object] | None:
-        """Return a function that waits some seconds for a task's log to change, or None if it must be polled."""
         return None
 
     def was_taken(self, task_id: str) -> bool:
@@ -115,6 +149,8 @@ class VolumeTaskLogs(TaskLogs):
         self._files = files
         self._logs = str(files.logs)
         self._results = str(files.results)
+        self._sources = deque[Path]()
+        """The files that this object has written for reuse, oldest first."""
 
     def task_ids(self) -> list[str]:
         return sorted(self._listed(names_in(self._files.logs)))
@@ -145,6 +181,17 @@ class VolumeTaskLogs(TaskLogs):
         if record is not None and not log:
             self._files.reserve.refill(_RESERVE)
         return record
+
+    def next_change(self, task_id: str, *, patient: bool = False) -> Wait:
+        def records() -> tuple[list[Record], Record | None]:
+            self._files.require()
+            # Opening a directory makes a network file system revalidate it with the server. Looking up a name in it
+            # may be answered from the client's cache.
+            with contextlib.suppress(OSError):  # reading the directory next reports the error
+                os.close(os.open(self._results, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC))
+            return list(self.read(task_id)), self.public_result(task_id)
+
+        return polling(records, patient=patient)
 
     def public_result(self, task_id: str) -> Record | None:
         return self._read(self._public_path(task_id))
@@ -228,6 +275,9 @@ class VolumeTaskLogs(TaskLogs):
                 if self._files.read_bytes(str(source)) != data:
                     with self._files.new_file(data) as file:
                         file.publish(source, durably=False)
+                    self._sources.append(source)
+                    if len(self._sources) > _KEPT_SOURCES:
+                        self._sources.popleft().unlink(missing_ok=True)
                 os.link(source, path)
             except FileExistsError:
                 return False

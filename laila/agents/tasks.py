@@ -6,7 +6,7 @@ A task's state follows from its log (task_logs.py) of claims, releases and resul
 - *running*: the log ends with a claim whose lease is alive (leases.py).
 - *untrusted*: it has a result that was certified under a secret which the reader lacks.
 - *failed*: `max_attempts` claims have ended with an error, or with their lease.
-- *open*: any agent may claim it.
+- *open*: any agent may claim it, though after an error perhaps only when a delay has passed.
 
 A claim is not a lock. A paused holder would keep a flock, and could publish after its lease has ended. Instead, its
 result and a takeover compete for the same place in the log, so exactly one of them happens. Leases only decide when a
@@ -29,13 +29,17 @@ from __future__ import annotations
 import contextlib
 import json
 import logging
-from collections.abc import Callable, Container, Iterable, Iterator, Sequence
+import math
+import time
+from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from datetime import datetime
 from enum import StrEnum
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
-from laila.agents.records import CLAIM, RESULT, Claim, Result, ends_other_claim
+from laila.agents.leases import LiveLease
+from laila.agents.records import CLAIM, RESULT, Claim, Failure, Result, ends_other_claim
 from laila.agents.signatures import Signatures, is_labeled, status_of
 from laila.agents.task_logs import Record, TaskLogs
 from laila.errors import (
@@ -53,7 +57,15 @@ log = logging.getLogger("laila.agents")
 _MAX_APPENDS = 1000
 """How often a record may lose its place in the log to another writer."""
 _ANY_TASK = "task"
-"""The name in a claim's file. All claims under one lease are equal, so they are signed and verified once."""
+"""The name in a claim's file. A lease's claims between two heartbeats are equal, so they are signed only once."""
+MAX_RETRY_DELAY = 3600.0
+_HEAD_START = 1.25
+"""An agent that has failed a task waits this many times the delay, so that an idle one that has not comes first."""
+_LOGS_PER_READ = 256
+_RUNNING_FOR = 1.0
+"""Seconds for which a claim relies on `pending` having seen that a task is running."""
+_MAX_CLOCK_LEAD = 86_400_000
+"""Milliseconds. A time further ahead is from the clock of another storage, whose backup was restored here."""
 
 
 class Status(StrEnum):
@@ -62,6 +74,34 @@ class Status(StrEnum):
     FINISHED = "finished"
     FAILED = "failed"
     UNTRUSTED = "untrusted"
+
+
+class TaskState(NamedTuple):
+    """What a look at a task has shown.
+
+    Attributes:
+        holder: The claim, if the task is running.
+        until: If a worker cannot claim the task yet, the time at which that may change without any write.
+    """
+
+    status: Status
+    holder: Claim | None = None
+    until: int | None = None
+
+    @property
+    def is_pending(self) -> bool:
+        return self.status in (Status.OPEN, Status.RUNNING)
+
+
+class Moment(NamedTuple):
+    """A time in milliseconds by the storage's clock, and in seconds by this machine's wall clock."""
+
+    at: int
+    wall: float
+
+
+_NEW = TaskState(Status.OPEN)
+_FINISHED = TaskState(Status.FINISHED)
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,6 +140,8 @@ class Task:
     results: list[StoredResult] = field(default_factory=list)
     holder: Claim | None = None
     """The claim with which the log ends, whether or not it is trusted or alive."""
+    held_until: int | None = None
+    """When the holder's lease is to be checked again, once it was found to be alive."""
     last_trusted: Claim | None = None
     """The last trusted claim or release."""
     failures: list[str] = field(default_factory=list)
@@ -132,7 +174,7 @@ class Task:
         if self.holder is not None and self.holder is self.last_trusted:
             self.failures.append(
                 f"agent {self.holder.agent_id!r} died, or sent no heartbeat within its expiry of "
-                f"{self.holder.expiry:g} s"
+                f"{self.holder.expiry:g} s, or the storage lost its result"
             )
         self.holder = None
 
@@ -140,22 +182,24 @@ class Task:
 class Tasks:
     """The tasks in one storage. The caller has checked their names. Thread-safe.
 
-    `is_alive` tells whether the lease of a claim is alive. `now` returns milliseconds.
+    `alive` returns the live leases of some claims (`Leases.alive`). `now` returns milliseconds.
     """
 
     def __init__(
         self,
         logs: TaskLogs,
         signatures: Signatures,
-        is_alive: Callable[[Claim], bool],
+        alive: Callable[[Collection[Claim]], Mapping[str, LiveLease]],
         now: Callable[[], int],
     ) -> None:
         self._logs = logs
         self._signatures = signatures
-        self._is_alive = is_alive
+        self._alive = alive
         self._now = now
-        self._seen_working: dict[Claim, int] = {}
-        """When each trusted claim was last seen on a running task."""
+        self._seen_working: dict[str, tuple[Claim, int]] = {}
+        """For each lease, a trusted claim and when that was last seen on a running task."""
+        self._seen_running: dict[str, tuple[int, float]] = {}
+        """The running tasks of the last `pending`, each with the storage's and the monotonic time when that lapses."""
         self._skipped: set[str] = set()
         """The untrusted tasks about which a warning was logged."""
         self._suspect: set[str] = set()
@@ -228,6 +272,11 @@ class Tasks:
         holder = {"agent_id": task.holder.agent_id, "pid": task.holder.pid} if task.holder else {}
         return {**entry, **holder, "status": status.value, "failures": task.failures}
 
+    def state(self, task_id: str) -> TaskState:
+        """Return the state of a task for a reader, who changes nothing."""
+        task = self._read(task_id)
+        return TaskState(self._settle(task), task.holder, task.held_until)
+
     def _read(self, task_id: str, expected: list[Record] | None = None) -> Task:
         records = list(self._logs.read(task_id)) if expected is None else expected
         task = Task(task_id, records, self._logs.public_result(task_id))
@@ -287,14 +336,25 @@ class Tasks:
             return stored
         return StoredResult(record, result, signed.signer, signed.signed_by)
 
-    def _settle(self, task: Task) -> Status:
-        """Return a task's status, after expiring its holder if that is dead."""
+    def _settle(self, task: Task, alive: Mapping[str, LiveLease] | None = None) -> Status:
+        """Return a task's status, after expiring its holder if that is dead. `alive` saves reading its lease."""
         if task.trusted_results:
             return Status.FINISHED
-        if task.holder is not None and self._is_alive(task.holder):
-            if task.holder is task.last_trusted:
-                self._seen_working[task.holder] = self._now()
-            return Status.RUNNING
+        if (holder := task.holder) is not None:
+            if alive is None:
+                alive = self._alive([holder])
+            lease = alive.get(holder.lease)
+            if lease is not None and lease.holds(task.task_id, holder):
+                if holder is task.last_trusted:
+                    self._seen_working[holder.lease] = holder, self._now()
+                task.held_until = lease.until
+                return Status.RUNNING
+            # The holder may have finished between the reads of the log and of the lease. A takeover would notice that
+            # by itself, but giving the task up would not.
+            is_last_attempt = len(task.failures) + 1 >= holder.max_attempts
+            if is_last_attempt and list(self._logs.read(task.task_id)) != task.log:
+                task.held_until = self._now()
+                return Status.RUNNING
         task.expire_holder()
         if task.other_secret_error is not None:
             return Status.UNTRUSTED
@@ -304,14 +364,61 @@ class Tasks:
 
     # -- writing, by an agent; `leases` are the ids of all leases that the caller has had -----------------
 
-    def pending(self, task_ids: Sequence[str]) -> list[str]:
+    def pending(self, task_ids: Sequence[str], agent_id: str, leases: Container[str]) -> list[str]:
         """Return the tasks that are open or running."""
-        stored = self._logs.survey(task_ids)
-        return [
-            task_id
-            for task_id in task_ids
-            if task_id not in stored or not self._has_ended(task_id, stored[task_id])
-        ]
+        states = self.look(task_ids, agent_id, {})
+        lapses = time.monotonic() + _RUNNING_FOR
+        self._seen_running = {
+            task_id: (state.until, lapses)
+            for task_id, state in states.items()
+            if state.holder and state.until and state.holder.lease not in leases
+        }
+        return [task_id for task_id in task_ids if states[task_id].is_pending]
+
+    def look(
+        self, task_ids: Collection[str], agent_id: str, holders: Mapping[str, Claim]
+    ) -> dict[str, TaskState]:
+        """Return the state of each task for an agent. In a pool, hundreds of tasks take three requests.
+
+        `holders` has the claims that an earlier look has found. While those are alive, their logs are not read again.
+        """
+        states = dict.fromkeys(task_ids, _NEW)
+        known = {}
+        unread = []
+        for task_id, status_byte in self._logs.survey(task_ids).items():
+            if self.looks_finished(task_id, status_byte):
+                states[task_id] = _FINISHED
+            elif status_byte:  # this read may show that all others with this status byte are finished
+                states[task_id] = self._state_for_worker(self._read(task_id), agent_id)
+            elif task_id in holders:
+                known[task_id] = holders[task_id]
+            else:
+                unread.append(task_id)
+        alive = self._alive(known.values())
+        for task_id, holder in known.items():
+            if (lease := alive.get(holder.lease)) is not None and lease.holds(task_id, holder):
+                if holder.lease in self._seen_working:
+                    self._seen_working[holder.lease] = holder, self._now()
+                states[task_id] = TaskState(Status.RUNNING, holder, lease.until)
+            else:
+                unread.append(task_id)
+        for start in range(0, len(unread), _LOGS_PER_READ):
+            batch = unread[start : start + _LOGS_PER_READ]
+            tasks = list(map(self._read, batch, self._logs.read_many(batch)))
+            alive = self._alive([task.holder for task in tasks if task.holder])
+            states |= {task.task_id: self._state_for_worker(task, agent_id, alive) for task in tasks}
+        self._forget_former_workers()
+        return states
+
+    def was_taken(self, task_id: str) -> bool:
+        """Return True, once, if another process is known to have claimed a task, so that a claim would be in vain."""
+        if (
+            (seen := self._seen_running.pop(task_id, None))
+            and self._now() < seen[0]
+            and time.monotonic() < seen[1]
+        ):
+            return True
+        return self._logs.was_taken(task_id)
 
     def claim(self, task_id: str, claim: Claim, *, is_working: bool = False) -> bool:
         """Append a claim if the task is open, and return whether the caller may begin.
@@ -319,14 +426,12 @@ class Tasks:
         Unless it `is_working` on the task, a stored copy of its claim counts too, or else nobody would ever do the
         work. The write may have arrived late, or a failover may have lost the result.
         """
-        if self._logs.was_taken(task_id):
-            return False
         for task in self._readings(task_id):
             predecessor = task.holder
-            status = self._status_for_worker(task)
-            if status is Status.RUNNING:
-                return task.holder == claim and not is_working
-            if status is not Status.OPEN or self._leaves_to_others(task, claim.agent_id):
+            state = self._state_for_worker(task, claim.agent_id)
+            if state.holder is not None:
+                return state.holder.lease == claim.lease and not is_working
+            if state != _NEW:
                 return False
             if self._append_claim(task, claim):
                 break
@@ -346,13 +451,19 @@ class Tasks:
             )
         return True
 
-    def release(self, task_id: str, leases: Container[str], error: str) -> None:
-        """End the caller's claim, if it holds the task. With an `error`, the attempt has failed."""
+    def release(self, task_id: str, leases: Container[str], failure: Failure) -> bool:
+        """End the caller's claim, and return whether it held the task."""
         for task in self._readings(task_id, claimed=True):
             if task.holder is None or task.holder.lease not in leases:
-                return
-            if self._append_claim(task, replace(task.holder, released=True, error=error)):
-                return
+                break
+            release = replace(task.holder, released=True, error=failure.error)
+            if failure.error:
+                doublings = min(len(task.failures), 32)
+                delay = min(failure.retry_delay * 2**doublings, MAX_RETRY_DELAY)
+                release = replace(release, at=self._now(), delay=delay)
+            if self._append_claim(task, release):
+                return True
+        return False
 
     def publish(self, result: Result, leases: Container[str], *, claimed: bool) -> StoredResult:
         """Durably publish a result, unless the agent has published it before. `claimed`: the caller claimed the task.
@@ -385,10 +496,10 @@ class Tasks:
         self._logs.sync(task_id)
         return published
 
-    def remove(self, task_id: str, status: Status) -> bool:
-        """Remove a task if it has this status. Return whether it was removed."""
+    def remove(self, task_id: str, status: Status, min_age: float, now: Moment) -> bool:
+        """Remove a task if it had had this status for `min_age` seconds by `now`. Return whether it was removed."""
         task = self._read(task_id)
-        if self._settle(task) is not status:
+        if self._settle(task) is not status or _age(task, now) < min_age:
             return False
         for stored in task.results:
             if isinstance(stored.error, UntrustedSigner) and not self._outranks(stored):
@@ -402,10 +513,10 @@ class Tasks:
         """Whether this agent belongs to a cluster, and the signer of an untrusted result to none."""
         return self._signatures.signer.certificate is not None and not untrusted.has_other_secret
 
-    def _status_for_worker(self, task: Task) -> Status:
+    def _status_for_worker(self, task: Task, alive: Mapping[str, LiveLease] | None) -> Status:
         """Repair a task and return its status. If it is untrusted, warn, or raise UntrustedSigner without a secret."""
         self._repair(task)
-        status = self._settle(task)
+        status = self._settle(task, alive)
         if status is Status.UNTRUSTED and (error := task.other_secret_error) is not None:
             if self._signatures.signer.certificate is None:
                 raise error
@@ -418,16 +529,48 @@ class Tasks:
                 )
         return status
 
-    def _leaves_to_others(self, task: Task, agent_id: str) -> bool:
-        """Whether this agent has failed a task, and has recently seen a live worker that has not."""
+    def _state_for_worker(
+        self, task: Task, agent_id: str, alive: Mapping[str, LiveLease] | None = None
+    ) -> TaskState:
+        status = self._status_for_worker(task, alive)
+        if status is Status.RUNNING:
+            return TaskState(status, task.holder, task.held_until)
+        if status is Status.OPEN:
+            return TaskState(
+                status, None, self._retry_time(task, agent_id) or self._left_to_others(task, agent_id)
+            )
+        return TaskState(status)
+
+    def _retry_time(self, task: Task, agent_id: str) -> int | None:
+        """Return the time from which this agent may claim an open task, unless that has come."""
+        release = task.last_trusted
+        if release is None or not release.delay:
+            return None
+        delay = release.delay * 1000
+        if agent_id in task.failed_agents:
+            delay *= _HEAD_START
+        now = self._now()
+        # A release from the future has been restored from another storage, or the clock was set back.
+        if abs(now - release.at) < max(delay, 1000 * release.expiry) and now < release.at + delay:
+            return release.at + math.ceil(delay)
+        return None
+
+    def _left_to_others(self, task: Task, agent_id: str) -> int | None:
+        """If this agent has failed a task, and has recently seen a live worker that has not, say when to look again."""
         if agent_id not in task.failed_agents:
-            return False
-        for claim, seen_at in self._seen_working.copy().items():
+            return None
+        self._forget_former_workers()
+        others = [
+            claim
+            for claim, _ in self._seen_working.copy().values()
+            if claim.agent_id not in task.failed_agents
+        ]
+        return min((lease.until for lease in self._alive(others).values()), default=None)
+
+    def _forget_former_workers(self) -> None:
+        for lease, (claim, seen_at) in self._seen_working.copy().items():
             if self._now() - seen_at > claim.expiry * 1000:
-                self._seen_working.pop(claim, None)
-            elif claim.agent_id not in task.failed_agents and self._is_alive(claim):
-                return True
-        return False
+                self._seen_working.pop(lease, None)
 
     def _readings(self, task_id: str, *, claimed: bool = False) -> Iterator[Task]:
         """Read a task again each time that the caller has lost its place in the log. Raises StorageError in the end."""
@@ -442,11 +585,6 @@ class Tasks:
         """Whether the agent has the cluster's secret now, but published its result without it."""
         copies = [stored for stored in task.trusted_results if stored.result.agent_id == own.result.agent_id]
         return not any(self._signatures.is_certified_like_own(stored.record.data) for stored in copies)
-
-    def _has_ended(self, task_id: str, status_byte: int) -> bool:
-        if self.looks_finished(task_id, status_byte):
-            return True
-        return self._status_for_worker(self._read(task_id)) not in (Status.OPEN, Status.RUNNING)
 
     def _append_claim(self, task: Task, claim: Claim) -> bool:
         data = self._signatures.sign_cached(CLAIM, _ANY_TASK, claim.text())
@@ -479,6 +617,21 @@ class Tasks:
             damaged = replace(task.public, error=public.error)
         self._logs.make_public(task.task_id, first.record, damaged)
         return True
+
+
+def _age(task: Task, now: Moment) -> float:
+    """Return the seconds since a task has ended. Where the clocks disagree, the shortest time counts."""
+    results = [stored.result for stored in task.trusted_results]
+    times = [result.at for result in results]
+    if not results and task.last_trusted is not None:
+        times.append(task.last_trusted.at)
+    ages = [(now.at - at) / 1000 for at in times if 0 < at < now.at + _MAX_CLOCK_LEAD]
+    for result in results:
+        with contextlib.suppress(
+            ValueError, OverflowError
+        ):  # a public MAIF program may have written anything
+            ages.append(now.wall - datetime.fromisoformat(result.timestamp).timestamp())
+    return max(0.0, min(ages, default=math.inf))
 
 
 def _require_task(result: Result, task_id: str, location: str) -> None:

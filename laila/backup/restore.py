@@ -14,7 +14,7 @@ from typing import Literal
 
 import msgspec
 
-from laila.agents.records import Claim
+from laila.agents.records import Claim, Failure
 from laila.agents.signatures import Signatures
 from laila.agents.task_logs import Record
 from laila.agents.tasks import Tasks
@@ -293,8 +293,8 @@ class _Restore:
                 logs.make_public(task_id, written, None)
         if lacking and isinstance(claim := lacking[-1].content, Claim):
             # Its process may be alive, and have ended this claim long ago.
-            tasks = Tasks(logs, self._signatures, lambda claim: False, lambda: 0)
-            tasks.release(task_id, [claim.lease], "")
+            tasks = Tasks(logs, self._signatures, lambda claims: {}, lambda: 0)
+            tasks.release(task_id, [claim.lease], Failure())
         logs.sync(task_id)
         return True
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import contextlib
 import json
+import re
 from collections import Counter
 from collections.abc import Callable, Iterator
 from datetime import datetime
@@ -12,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from laila.agents import DistributedAgent
+from laila.agents.agent import DEFAULT_RESULT_AGE
 from laila.agents.directory import AgentDirectory
 from laila.artifacts import TrustSet
 from laila.cli.command import command, option, trust_options
@@ -28,6 +30,7 @@ Files from other signers are listed as untrusted, and their content is never pri
 exit codes: 0 success; 1 no such directory, or no trusted result; 2 invalid arguments."""
 _COMMON = (store_option(), *trust_options())
 _REMOVABLE = {"finished": "tasks", "failed": "tasks", "expired": "agents"}
+_SECONDS = {"": 1, "s": 1, "m": 60, "h": 3600, "d": 86_400}
 _AGENT_HEAD = ["AGENT", "STATUS", "SEEN", "NODE", "CAPABILITIES", "SIGNED BY", "REGISTERED"]
 _TASK_HEAD = ["TASK", "STATUS", "HOLDER", "PID", "FAILURES", "LAST FAILURE"]
 _RESULT_HEAD = ["TASK", "AGENT", "STATUS", "SIGNED BY", "PUBLISHED"]
@@ -53,7 +56,7 @@ def _directory(arguments: argparse.Namespace) -> Iterator[AgentDirectory]:
     "List the agents of a shared directory or a pool, who holds which task, and the tasks that have failed.\n"
     + _TRUST_HELP,
     "examples:\n  laila agents --store /mnt/shared/coordination\n"
-    "  laila agents --store laila://node1:7400/cluster/shop --remove finished --remove expired",
+    "  laila agents --store laila://node1:7400/cluster/shop --remove finished --older-than 7d",
     *_COMMON,
     option(
         "--remove WHAT",
@@ -62,9 +65,16 @@ def _directory(arguments: argparse.Namespace) -> Iterator[AgentDirectory]:
         action="append",
         choices=list(_REMOVABLE),
     ),
+    option(
+        "--older-than AGE",
+        "with --remove: spare what has ended within this time, such as 90s, 30m, 12h or 7d. The default is 1d for "
+        "finished tasks, and otherwise 0. Finished tasks also stay while a running worker may still come to them",
+    ),
     option("--locks URL", "with --remove: the agents' lock service, if they have one"),
 )
 def agents(arguments: argparse.Namespace) -> None:
+    if arguments.older_than is not None and not arguments.remove:
+        raise BadConfig("--older-than applies to --remove; say what to remove, such as --remove finished")
     with _directory(arguments) as directory:  # unlike an agent, it does not create a missing one
         if arguments.remove:
             _remove(arguments)
@@ -81,17 +91,36 @@ def agents(arguments: argparse.Namespace) -> None:
 
 
 def _remove(arguments: argparse.Namespace) -> None:
+    age = None if arguments.older_than is None else _parse_age(arguments.older_than)
+    removed = {}
     with (
         open_storage(named_store(arguments)) as storage,
         DistributedAgent("laila-agents", storage, locks=arguments.locks, **_keys(arguments)) as agent,
     ):
-        removed = {
-            what: agent.remove_expired_agents() if what == "expired" else agent.remove_tasks(what)
-            for what in _REMOVABLE
-            if what in arguments.remove
-        }
+        for status in ("finished", "failed"):
+            if status in arguments.remove:
+                removed[status] = agent.remove_tasks(status, older_than=age)
+        if "expired" in arguments.remove:
+            removed["expired"] = agent.remove_expired_agents(older_than=age or 0.0)
+        spared = (
+            sum(task["status"] == "finished" for task in agent.tasks()) if "finished" in removed else None
+        )
     lines = [f"{what} {_REMOVABLE[what]} removed: {len(names)}" for what, names in removed.items()]
-    print_result(arguments, {"store": agent.shared_path, "removed": removed}, "\n".join(lines))
+    if spared:
+        limit = span(DEFAULT_RESULT_AGE if age is None else age)
+        lines.append(
+            f"finished tasks spared: {spared} (newer than {limit}, see --older-than; or a worker may still need them)"
+        )
+    found = {"store": agent.shared_path, "removed": removed}
+    print_result(arguments, found if spared is None else found | {"spared": spared}, "\n".join(lines))
+
+
+def _parse_age(text: str) -> float:
+    if (match := re.fullmatch(r"([0-9]+(?:\.[0-9]+)?)([smhd]?)", text)) is None:
+        raise BadConfig(
+            f"--older-than {text!r} is not an age; give a number and a unit, such as 90s, 30m, 12h or 7d"
+        )
+    return float(match[1]) * _SECONDS[match[2]]
 
 
 def _task_row(record: dict[str, Any]) -> list[str]:

@@ -16,6 +16,8 @@ _FIRST_PAUSE = 0.02
 _PAUSE_GROWTH = 1.5
 _PAUSE_WITH_FEED = 5
 """A server's feed reports nearly every write, so a waiter reads this many times less often."""
+_PATIENCE = 5
+"""So does a patient waiter."""
 
 
 class Changes(Subscriptions):
@@ -40,7 +42,7 @@ class Changes(Subscriptions):
         """Whether a server's feed is open. That of a directory does not see what other machines write."""
         return self.feed_is_live and isinstance(self._backend, Served)
 
-    def pauses(self) -> Iterator[float]:
+    def pauses(self, *, patient: bool = False) -> Iterator[float]:
         """Yield the seconds before each read of a new subscriber, for the writes that nobody reports.
 
         The first read is due at once. Without a feed the pauses then grow, so that a short wait ends soon after the
@@ -49,6 +51,9 @@ class Changes(Subscriptions):
         yield 0.0
         longest = self._backend.recheck_interval
         pause = _FIRST_PAUSE
+        if patient:
+            longest *= _PATIENCE
+            pause = longest
         while True:
             if self.reports_all_writes:
                 yield _PAUSE_WITH_FEED * longest

@@ -141,12 +141,15 @@ class Table(Closable):
         """Return the applications that have rows in their part of a space, sorted."""
 
     @abstractmethod
-    def wait(self, key: str, version: str | None, timeout: float) -> bool:
+    def wait(self, key: str, version: str | None, timeout: float, *, patient: bool = False) -> bool:
         """Return True as soon as a row does not have this version. None stands for no row.
 
         A change that was made before the call counts too, so none is missed between a read and the wait. The result is
         False after `timeout` seconds, which may be infinite. It may be False earlier, so callers loop. Raises Closed if
         the table is closed meanwhile.
+
+        Where a server does not report a change, the row is read again from time to time. A `patient` wait does that
+        less often, and suits a caller that may wait for days.
         """
 
     @abstractmethod
@@ -169,12 +172,12 @@ class Table(Closable):
         """Return the status byte of each row, or 0 if its summary is empty. Many rows need only a few requests."""
         return [row and _status_byte(row.summary) for row in self.get(keys, values=False)]
 
-    def next_change(self, key: str) -> Callable[[float], bool]:
+    def next_change(self, key: str, *, patient: bool = False) -> Callable[[float], bool]:
         """Return a function that waits like `wait`, for the given seconds, until a row is no longer as it is now.
 
         Call this first, then look at the row, and then wait.
         """
-        return partial(self.wait, key, self.versions([key])[0])
+        return partial(self.wait, key, self.versions([key])[0], patient=patient)
 
     def versions(self, keys: Sequence[str]) -> list[str | None]:
         """Return the version of each row."""
@@ -254,7 +257,9 @@ class DirectTable(Table):
         self._waiters = Waiters()
 
     @abstractmethod
-    def subscribe(self, key: str, version: str | None, seconds: float, wake: Wake) -> Subscription:
+    def subscribe(
+        self, key: str, version: str | None, seconds: float, wake: Wake, *, patient: bool = False
+    ) -> Subscription:
         """For the next `seconds`, call `wake` whenever a row may have lost this version. Never blocks."""
 
     @abstractmethod
@@ -272,11 +277,11 @@ class DirectTable(Table):
         """Return whether a row does not have this version."""
         return self.versions([key]) != [version]
 
-    def wait(self, key: str, version: str | None, timeout: float) -> bool:
+    def wait(self, key: str, version: str | None, timeout: float, *, patient: bool = False) -> bool:
         deadline = time.monotonic() + timeout
         shortest_pause = 0.0
         with self._waiters.waiter() as wakeups:
-            subscription = self.subscribe(key, version, timeout, wakeups.put)
+            subscription = self.subscribe(key, version, timeout, wakeups.put, patient=patient)
             try:
                 while True:
                     pause = max(next(subscription.pauses), shortest_pause)
@@ -400,11 +405,15 @@ class PoolTable(DirectTable):
             self._changes.notify([stored])
         return deleted
 
-    def subscribe(self, key: str, version: str | None, seconds: float, wake: Wake) -> Subscription:
+    def subscribe(
+        self, key: str, version: str | None, seconds: float, wake: Wake, *, patient: bool = False
+    ) -> Subscription:
         stored = _record_key(key)
         hint = partial(wake, False)
         self._changes.subscribe(stored, hint)
-        return Subscription(partial(self._changes.remove, stored, hint), self._changes.pauses())
+        return Subscription(
+            partial(self._changes.remove, stored, hint), self._changes.pauses(patient=patient)
+        )
 
     def has_changed(self, key: str, version: str | None) -> bool:
         if isinstance(self._backend, Tagged):

@@ -103,7 +103,9 @@ class ReplicaTable(DirectTable):
         keys = self._client().scan(ROW + prefix.encode(), lambda row: table_key(row.key))
         return sorted({key.removeprefix(prefix).partition("/")[0] for key in keys})
 
-    def subscribe(self, key: str, version: str | None, seconds: float, wake: Wake) -> Subscription:
+    def subscribe(
+        self, key: str, version: str | None, seconds: float, wake: Wake, *, patient: bool = False
+    ) -> Subscription:
         revision = revision_of(version)
         if revision is None:  # no row can have this version, as the first read will show
             return Subscription(lambda: None, repeat(0.0))

@@ -93,8 +93,8 @@ class ApplicationTable(Table):
     def applications(self, space: str) -> list[str]:
         return []  # they do not nest
 
-    def wait(self, key: str, version: str | None, timeout: float) -> bool:
-        return self._table.wait(self._key(key), version, timeout)
+    def wait(self, key: str, version: str | None, timeout: float, *, patient: bool = False) -> bool:
+        return self._table.wait(self._key(key), version, timeout, patient=patient)
 
     def require_common(self, timeout: float) -> bool:
         return self._table.require_common(timeout)

@@ -116,7 +116,7 @@ class NodeTable(Table):
     def names(self, space: str, limit: int | None = None) -> list[str]:
         return list(self._call(TableRequest("names", self._pool, [space], limit=limit), list[str])[0])
 
-    def wait(self, key: str, version: str | None, timeout: float) -> bool:
+    def wait(self, key: str, version: str | None, timeout: float, *, patient: bool = False) -> bool:
         seconds = float(min(max(timeout, 0.0), MAX_HOLD))
 
         def await_answer(poll: Future) -> None:
@@ -127,7 +127,7 @@ class NodeTable(Table):
                 if not self._waiters.sleep(wakeups, seconds + timeouts.ANSWER):
                     raise PeerLost(f"a node of {self.location} has not answered a wait in time")
 
-        request = TableRequest("wait", self._pool, [key], version, seconds=seconds)
+        request = TableRequest("wait", self._pool, [key], version, seconds=seconds, patient=patient)
         return bool(self._call(request, bool, await_answer=await_answer)[0])
 
     def require_common(self, timeout: float) -> bool:

@@ -112,10 +112,10 @@ class RetryingTable(Table):
         # An attempt whose answer was lost may have deleted the row.
         return self._repeat(partial(self._table.status_bytes, [key]), doubts) == [None]
 
-    def wait(self, key: str, version: str | None, timeout: float) -> bool:
+    def wait(self, key: str, version: str | None, timeout: float, *, patient: bool = False) -> bool:
         deadline = time.monotonic() + timeout
         try:
-            return self._once(partial(self._table.wait, key, version, timeout))
+            return self._once(partial(self._table.wait, key, version, timeout, patient=patient))
         except LailaError as error:
             if not (self._closed or is_transient(error)):
                 raise

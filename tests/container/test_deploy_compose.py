@@ -119,16 +119,18 @@ def prepare_workers(operator: Operator, file: str) -> None:
 
 
 @pytest.mark.smoke
-def test_a_repeated_task_is_in_the_workers_checkpoint_once(operator: Operator) -> None:
+def test_workers_repeat_a_task_only_after_it_was_cleaned_up(operator: Operator) -> None:
     prepare_workers(operator, "replicated")
     operator.run("export COMPOSE_FILE=$COMPOSE_FILE:compose/workers.yaml")
     worker = json.loads(operator.run("docker compose config --format json"))["services"]["worker"]
     assert not worker["healthcheck"].get("disable"), "Compose 2 would fail `up --wait`"
     operator.run("TASKS=2 docker compose up --scale worker=2 worker")
-    operator.run("docker compose run --rm -T app agents --store laila://node1:7400/cluster --remove finished")
+    clean_up = "docker compose run --rm -T app agents --store laila://node1:7400/cluster --remove finished"
+    assert "finished tasks spared: 2" in operator.run(clean_up)
+    operator.run(f"{clean_up} --older-than 0")
     assert operator.run("TASKS=1 docker compose run --rm -T worker").splitlines() == [
         "working on image-0",
-        "1 tasks have a result, and the checkpoint lists 2",
+        "1 tasks have a result",
     ]
 
 
@@ -149,9 +151,8 @@ def test_eight_workers_finish_although_one_is_killed_and_one_is_stopped(
         wait_until(lambda worker=worker: "working on" in operator.run(f"docker logs {worker}"), timeout=120)
         operator.run(f"docker {command} {worker}")
     output = operator.follow("Run workers", 1)
-    assert sorted(map(int, output.splitlines()[:8])) == [0] * 6 + [1, 137], output
-    assert output.count("100 tasks have a result, and the checkpoint lists 100\n") == 6
-    assert "stopped before all tasks had a result" in output
+    assert sorted(map(int, output.splitlines()[:8])) == [0] * 6 + [137, 143], output
+    assert output.count("100 tasks have a result\n") == 6
 
 
 def test_one_scheduler_runs_although_it_is_cut_off_and_its_successor_is_killed(operator: Operator) -> None:

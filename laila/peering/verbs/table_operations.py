@@ -49,6 +49,8 @@ class TableRequest(NamedTuple):
     """For "locks": the calls as plain data (lock_operations.py)."""
     several_nodes: bool = False
     """Whether the client may make the same calls at other nodes."""
+    patient: bool = False
+    """For "wait": as in `Table.wait`."""
 
     def to_wire(self) -> dict[str, Any]:
         return self._asdict() | {"keys": list(self.keys), "calls": list(self.calls)}
@@ -76,9 +78,9 @@ class TableRequest(NamedTuple):
                 and (do == "locks" or not calls)
             ):
                 several_nodes = fields.get("several_nodes") is True
-                return cls(
-                    do, pool, keys, version, summary, limit, min(seconds, MAX_HOLD), calls, several_nodes
-                )
+                patient = fields.get("patient") is True
+                seconds = min(seconds, MAX_HOLD)
+                return cls(do, pool, keys, version, summary, limit, seconds, calls, several_nodes, patient)
         raise BadValue(
             f"this is not a valid request to the service {TABLE_SERVICE}; see docs/reference/wire.md"
         )
@@ -123,13 +125,16 @@ class TableWait(RepeatedRead):
         self._table = pool.table
         self._key = request.keys[0]
         self._version = request.version
+        self._patient = request.patient
         self._check_access = check_access
 
     def start(self) -> None:
         if self.done:
             return
         try:
-            self._subscription = self._table.subscribe(self._key, self._version, self.seconds, self._notified)
+            self._subscription = self._table.subscribe(
+                self._key, self._version, self.seconds, self._notified, patient=self._patient
+            )
             self.add_done_callback(lambda _: self._subscription.cancel())
             if pause := self._next_pause():
                 self._sleep(pause)

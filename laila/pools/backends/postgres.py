@@ -14,6 +14,7 @@ Rules
 - An operation is repeated once, on a new connection, when the old one has ended; but never after its COMMIT was sent.
 - NOTIFY makes the commits of the whole server take turns, so a write notifies only while somebody listens. One listener
   says so by holding the pool's advisory lock, which each writer tries to share, without ever waiting for it.
+  When that listener leaves, it tells the others, and one of them takes the lock.
 """
 
 from __future__ import annotations
@@ -77,6 +78,7 @@ _MIN_CHUNK = 128 << 10
 _READ_PATIENCE = 20  # timeouts; a reader blocks no entry, and may have to wait for memory or a slow link
 _MAX_NOTIFIED = 100  # ids in one notification, whose payload is limited to 8000 bytes
 _LOCK_RETRY = 0.25  # seconds
+_LISTENER_CHECK = 10.0  # seconds between two checks that another listener, which has the lock, has not died
 _GROUP = 500  # entries per SELECT statement
 _REASONS = {
     "53100": "ENOSPC", "53200": "ENOMEM", "53300": "EAGAIN", "25006": "EROFS", "42501": "EACCES", "57014": "ETIMEDOUT",
@@ -377,14 +379,22 @@ class PostgresBackend(Backend, BatchRemoving, Searchable, Served, Shared, Tagged
             _configure(self.timeout, session)
             session.execute(f"LISTEN {self._channel}")
             yield keys
-            locked = False
-            next_try = 0.0
+            yield from self._listen(session, keys)
+
+    def _listen(self, session: PostgresSession, keys: Collection[str]) -> Notifications:
+        has_lock = False
+        next_try = 0.0
+        try:
             while True:
-                if not locked and time.monotonic() >= next_try:  # a writer or another listener may have it
-                    next_try = time.monotonic() + _LOCK_RETRY
-                    if locked := session.read(f"SELECT pg_try_advisory_lock({self._listening_lock})")[0][0]:
+                if not has_lock and time.monotonic() >= next_try:
+                    has_lock, has_listener = session.read(sql.take_listening_lock(self._listening_lock))[0]
+                    next_try = time.monotonic() + (_LISTENER_CHECK if has_listener else _LOCK_RETRY)
+                    if has_lock:
                         yield keys
                 ids = set(b" ".join(session.notifications(FEED_TURN)).decode().split())
+                if sql.LISTENER_LEFT in ids:
+                    ids.remove(sql.LISTENER_LEFT)
+                    next_try = 0.0
                 if not ids:
                     yield ()
                 elif "*" in ids:
@@ -392,6 +402,10 @@ class PostgresBackend(Backend, BatchRemoving, Searchable, Served, Shared, Tagged
                 else:
                     subscribed = (key for key in keys if _id(key.encode()).hex() in ids)
                     yield chain(subscribed, self._keys_of(session, ids) if ANY_KEY in keys else ())
+        except GeneratorExit:
+            if has_lock:
+                session.execute(sql.leave_listening_lock(self._listening_lock))
+            raise
 
     def _keys_of(self, session: PostgresSession, ids: Collection[str]) -> list[str]:
         """Return the keys for the ids in notifications. Those of removed entries are unknown: `ANY_KEY`."""

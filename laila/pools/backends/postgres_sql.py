@@ -111,6 +111,19 @@ def channel(listening_lock: int) -> str:
     return f"laila_{listening_lock}"
 
 
+LISTENER_LEFT = "left"
+"""The notification that the listening lock is free."""
+
+
+def take_listening_lock(lock: int) -> str:
+    """Return the query for whether it has taken the lock, and whether a listener has it rather than some writers."""
+    return f"SELECT pg_try_advisory_lock({lock}), NOT pg_try_advisory_xact_lock_shared({lock})"
+
+
+def leave_listening_lock(lock: int) -> str:
+    return f"SELECT pg_advisory_unlock({lock}), pg_notify('{channel(lock)}', '{LISTENER_LEFT}')::text"
+
+
 def limits(timeout: float) -> str:
     """Return an expression that limits its transaction, also behind a pooler.
 

@@ -1,0 +1,478 @@
+"""The loop behind `DistributedAgent.run`: it works through tasks beside other workers, and sleeps while it cannot.
+
+Ann and Bob both run the list [a, b, c]:
+
+1. Each *looks* at all three, which takes one request. They are open.
+2. Both claim a. Ann wins and calls the function. Bob has met a rival, so he goes on in a random order: c, then b.
+3. Bob looks at a again. It is running, under a lease that is good for 24 more seconds. He sleeps until the first of:
+   a changes, any worker announces a release, the 24 seconds are over, or, with an iterator, a new name arrives.
+4. Ann dies. After the 24 seconds Bob finds that her lease has expired, takes a over, and publishes its result.
+5. Before he returns, he looks once more at what he has published, because a failover may have lost some of it.
+
+Bob watches just one of the tasks that he waits for, since he cannot return before that one has ended anyway. So when
+many workers are idle, a result wakes few of them.
+
+Had a clean-up removed a finished task that was still on Bob's list, he would have taken it for a new one. So his lease
+has a *horizon*, and clean-up spares what has finished since then. For a list, that is when the run began. For an
+iterator it moves on with each look, as long as he is not behind the other workers.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import os
+import random
+import signal
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from functools import partial
+from queue import Empty, SimpleQueue
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+
+from laila.agents.records import Claim
+from laila.agents.tasks import Status, TaskState
+from laila.agents.wakeups import NameSource, Watch
+from laila.errors import BadName, BadValue, Closed, LailaError, LockLost, StorageError
+from laila.system.display.progress import TerminalLine, on_terminal
+from laila.system.name_rules import check_name
+
+if TYPE_CHECKING:
+    from laila.agents.agent import DistributedAgent
+
+T = TypeVar("T")
+Work = Callable[[str], Mapping[str, Any] | None]
+
+log = logging.getLogger("laila.agents")
+MAX_PENDING = 1000
+"""The most unfinished tasks that a worker takes from an iterator."""
+_FIRST_PAUSE = 0.05
+_MAX_PAUSE = 2.0
+"""Seconds between two attempts during an outage."""
+_MIN_LOOK_INTERVAL = 0.02
+_LOOK_INTERVAL_PER_TASK = 0.001
+"""Seconds for each open task. With a long list, looks then take a small share of the time."""
+_DRAW_INTERVAL = 0.1
+
+
+class RunSummary(NamedTuple):
+    """What has become of the tasks of one `DistributedAgent.run`.
+
+    Attributes:
+        finished: How many have a result, from any worker.
+        failed: How many were given up, have an invalid name, or were finished under another secret.
+        pending: How many had not ended when the agent was closed.
+        published: How many results this worker has published.
+    """
+
+    finished: int
+    failed: int
+    pending: int
+    published: int
+
+
+class _Terminated(SystemExit):
+    def __init__(self) -> None:
+        super().__init__(128 + signal.SIGTERM)
+
+
+class _Published(NamedTuple):
+    task_id: str
+    began_at: int
+
+
+class Worker:
+    """One call of `DistributedAgent.run`. Only `wake` may be called from another thread."""
+
+    def __init__(
+        self, agent: DistributedAgent, function: Work, tasks: Iterable[str], retry_delay: float
+    ) -> None:
+        self._agent = agent
+        self._function = function
+        self._retry_delay = retry_delay
+        self._wakeups = SimpleQueue[None]()
+        self._random = random.Random()  # noqa: S311  # it only spreads the workers
+        self._pending: dict[str, Claim | None] = {}
+        """The tasks that have not ended, in their order, each with its holder at the last look."""
+        self._source: NameSource | None = None
+        if isinstance(tasks, Collection):
+            self._pending = dict.fromkeys(check_name("task", task_id) for task_id in tasks)
+        else:
+            self._source = NameSource(iter(tasks), MAX_PENDING, self.wake)
+        self._newest = ""
+        self._open: list[str] = []
+        """The tasks to claim, from last to first."""
+        self._is_shuffled = False
+        self._doubtful: dict[str, None] = {}
+        """The pending tasks whose state is unknown: new ones, and those of lost races."""
+        self._unconfirmed = deque[_Published]()
+        self._watched: tuple[str, Watch] | None = None
+        self._looked_at = 0.0
+        self._next_look = 0.0
+        self._has_news = False
+        self._has_release = False
+        self._is_terminated = False
+        self._is_in_function = False
+        self._has_registered = False
+        self._finished = 0
+        self._failed = 0
+        self._published = 0
+        self._line = TerminalLine() if on_terminal() else None
+        self._drawn_at = 0.0
+
+    def run(self) -> RunSummary:
+        """Return when all tasks have ended, or the agent is closed."""
+        agent = self._agent
+        try:
+            with self._handling_sigterm():
+                self._persist(self._begin)
+                while self._step():
+                    pass
+        except Closed:
+            if not agent._closed:
+                raise
+        finally:
+            agent._holdings.horizons.pop(self, None)
+            agent._releases.remove(self._on_release)
+            self._unwatch()
+            if self._source is not None:
+                self._source.stop()
+            self._clear_line()
+        if self._source is not None and self._source.error is not None:
+            raise self._source.error
+        return RunSummary(self._finished, self._failed, len(self._pending), self._published)
+
+    def wake(self) -> None:
+        """End the worker's sleep. A signal handler may call this."""
+        if self._wakeups.empty():
+            self._wakeups.put(None)
+
+    def _begin(self) -> None:
+        self._agent.start_heartbeat()
+        self._has_registered = True
+        self._set_horizon(self._agent._clock.refresh())
+        self._agent._prepare_run()
+        self._agent._releases.add(self._on_release)
+        if self._source is not None:
+            self._source.start()
+
+    def _step(self) -> bool:
+        """Do the next thing, and return whether there is more to do."""
+        self._check_stop()
+        if time.monotonic() >= self._look_time():
+            self._persist(self._look_at_all)
+        elif self._open:
+            self._attempt(self._open.pop())
+        elif self._take_names() or (self._doubtful and not self._expects_names()):
+            self._persist(lambda: self._look(list(self._doubtful)))
+        elif self._pending or (self._source is not None and not self._source.is_exhausted):
+            self._persist(self._idle)
+        else:
+            self._persist(partial(self._confirm, len(self._unconfirmed)))
+            return bool(self._pending)
+        return True
+
+    # -- finding work ------------------------------------------------------------------------------------
+
+    def _take_names(self) -> bool:
+        """Take the names that the iterator has yielded, as far as there is room. Return whether there were any."""
+        names = [] if self._source is None else self._source.take(MAX_PENDING - len(self._pending))
+        for name in names:
+            try:
+                self._newest = check_name("task", name)
+            except BadName as error:  # raising it would end every worker, also after each restart
+                self._failed += 1
+                self._warn("a task is skipped: %s", error)
+            else:
+                self._pending.setdefault(name)
+                self._doubtful[name] = None
+        return bool(names)
+
+    def _expects_names(self) -> bool:
+        return self._source is not None and not self._source.is_exhausted and len(self._pending) < MAX_PENDING
+
+    def _look_time(self) -> float:
+        earliest = self._looked_at + _MIN_LOOK_INTERVAL + _LOOK_INTERVAL_PER_TASK * len(self._open)
+        if self._has_news or self._has_release:
+            return earliest
+        return max(earliest, self._next_look)
+
+    def _look_at_all(self) -> None:
+        agent = self._agent
+        agent._own_claim()  # this raises if the agent has lost its id
+        began_at = agent._clock.now()
+        self._has_news = False
+        if self._has_release:
+            self._has_release = False
+            self._pending = dict.fromkeys(self._pending)
+        self._next_look = 0.0  # so that a look which fails is repeated
+        agent._releases.arm()
+        if self._source is not None:
+            settled_at = began_at - agent.expiry * 1000
+            self._confirm(sum(published.began_at < settled_at for published in self._unconfirmed))
+        self._open = []
+        self._next_look = min(self._look(list(self._pending)), time.monotonic() + agent.expiry)
+        self._looked_at = time.monotonic()
+        if self._source is not None and (not self._source.has_names or self._newest in self._pending):
+            self._set_horizon(min(began_at, self._unconfirmed[0].began_at) if self._unconfirmed else began_at)
+
+    def _look(self, task_ids: list[str]) -> float:
+        """Find out what has become of some pending tasks. Return the monotonic time at which to look again."""
+        agent = self._agent
+        holders = {task_id: holder for task_id in task_ids if (holder := self._pending[task_id])}
+        states = agent._look(task_ids, holders) if task_ids else {}
+        now = agent._clock.now()
+        seconds = agent.expiry
+        for task_id, state in reversed(states.items()):
+            self._doubtful.pop(task_id, None)
+            if not state.is_pending:
+                self._end(task_id, state.status)
+            elif state.until is None or self._is_own_leftover(task_id, state):
+                self._pending[task_id] = None
+                self._open.append(task_id)
+            else:
+                self._pending[task_id] = state.holder
+                seconds = min(seconds, (state.until - now) / 1000)
+        self._is_shuffled = False
+        self._next_look = min(self._next_look, time.monotonic() + seconds)
+        return time.monotonic() + seconds
+
+    def _is_own_leftover(self, task_id: str, state: TaskState) -> bool:
+        """Whether a task has a claim of this process, but nobody here works on it."""
+        holdings = self._agent._holdings
+        return (
+            state.holder is not None
+            and state.holder.lease in holdings.leases
+            and task_id not in holdings.tasks
+        )
+
+    def _confirm(self, count: int) -> None:
+        """Check that the oldest results of this worker are still stored, and repeat the tasks of lost ones."""
+        if not count:
+            return
+        task_ids = [published.task_id for published in list(self._unconfirmed)[:count]]
+        states = self._agent._look(task_ids, {})
+        for _ in task_ids:
+            self._unconfirmed.popleft()
+        for task_id, state in states.items():
+            if state.is_pending and task_id not in self._pending:
+                self._warn("the storage has lost the result of task %r, so it runs again", task_id)
+                self._finished -= 1
+                self._pending[task_id] = None
+                self._doubtful[task_id] = None
+
+    def _end(self, task_id: str, status: Status) -> None:
+        del self._pending[task_id]
+        self._doubtful.pop(task_id, None)
+        if status is Status.FINISHED:
+            self._finished += 1
+        else:
+            self._failed += 1
+        if status is Status.FAILED:
+            self._warn("task %r was given up; `laila agents` lists its failures", task_id)
+        if self._watched is not None and self._watched[0] == task_id:
+            self._unwatch()
+
+    def _set_horizon(self, at: int) -> None:
+        # The clock of another process may lag behind this one's by the time between two heartbeats.
+        self._agent._holdings.horizons[self] = max(1, at - int(self._agent.expiry * 1000))
+
+    # -- working -----------------------------------------------------------------------------------------
+
+    def _attempt(self, task_id: str) -> None:
+        agent = self._agent
+        if self._persist(lambda: agent._tasks.looks_finished(task_id)):
+            self._end(task_id, Status.FINISHED)
+        elif self._persist(partial(agent.claim_task, task_id)):
+            self._work_on(task_id)
+            return
+        else:
+            self._doubtful[task_id] = None
+        if not self._is_shuffled:  # or else all workers would keep reaching for the same task
+            self._is_shuffled = True
+            self._random.shuffle(self._open)
+
+    def _work_on(self, task_id: str) -> None:
+        try:
+            began_at = self._persist(self._agent._clock.now)
+            self._draw(f"running {task_id}")
+            try:
+                result = self._call_function(task_id)
+            except Exception as error:
+                self._fail(task_id, error)
+                return
+            is_published = self._publish(task_id, {} if result is None else result)
+        except BaseException as error:
+            is_task_at_fault = not isinstance(error, KeyboardInterrupt | _Terminated | LailaError)
+            self._release(task_id, error if is_task_at_fault else None)
+            raise
+        if is_published:
+            self._published += 1
+            self._unconfirmed.append(_Published(task_id, began_at))
+            self._end(task_id, Status.FINISHED)
+
+    def _call_function(self, task_id: str) -> Mapping[str, Any] | None:
+        try:
+            self._is_in_function = True
+            if self._is_terminated:
+                raise _Terminated
+            return self._function(task_id)
+        finally:
+            self._is_in_function = False
+
+    def _publish(self, task_id: str, result: Mapping[str, Any]) -> bool:
+        """Publish a result, however long that takes. Return False if it is invalid, or the task has another owner."""
+        agent = self._agent
+        while True:
+            try:
+                self._persist(partial(agent.publish_result, task_id, result))
+            except BadValue as error:
+                self._fail(task_id, error)
+                return False
+            except LockLost as error:
+                self._release(task_id, None)
+                # The storage may have lost the claim, or whoever took the task over may have given it up.
+                if not self._persist(partial(agent.claim_task, task_id)):
+                    self._check_stop()
+                    self._warn("the result of task %r is discarded: %s", task_id, error)
+                    return False
+            else:
+                return True
+
+    def _fail(self, task_id: str, error: Exception) -> None:
+        if not self._agent._closed:
+            self._clear_line()
+            log.warning("task %r has failed", task_id, exc_info=error)
+        self._release(task_id, error)
+        self._has_news = True  # the look tells when to retry
+
+    def _release(self, task_id: str, error: BaseException | None) -> None:
+        self._doubtful[task_id] = None
+        with contextlib.suppress(LailaError):  # then the next heartbeat that succeeds releases it
+            self._agent._release_for_retry(task_id, error, self._retry_delay)
+
+    # -- waiting -----------------------------------------------------------------------------------------
+
+    def _idle(self) -> None:
+        if self._expects_names():
+            self._agent._start_keeper()  # so that the first task need not wait for it
+        elif self._watched is None:
+            task_id = self._random.choice(list(self._pending))
+            watch = Watch(partial(self._agent._storage.logs.next_change, task_id, patient=True))
+            watch.arm()
+            watch.add(self._on_change)
+            self._watched = task_id, watch
+            self._pending[task_id] = None
+            self._doubtful[task_id] = None  # it may have changed since the last look
+            return
+        elif not self._watched[1].start():
+            self._unwatch()
+            self._has_news = True
+        if self._pending and not self._agent._releases.start():
+            self._has_release = True
+        self._draw("waiting for other workers or a retry" if self._pending else "waiting for tasks", now=True)
+        self._sleep(self._look_time() - time.monotonic())
+
+    def _unwatch(self) -> None:
+        if self._watched is not None:
+            self._watched[1].remove(self._on_change)
+            self._watched = None
+
+    def _on_change(self) -> None:
+        self._has_news = True
+        self.wake()
+
+    def _on_release(self) -> None:
+        self._has_release = True
+        self.wake()
+
+    def _sleep(self, seconds: float) -> None:
+        with contextlib.suppress(Empty):
+            self._wakeups.get(timeout=max(0.0, seconds))
+
+    def _persist(self, call: Callable[[], T]) -> T:
+        """Repeat a call until the storage serves it. Raises Closed, SystemExit, and errors that waiting cannot end."""
+        pause = _FIRST_PAUSE
+        has_failed = False
+        while True:
+            try:
+                result = call()
+            except LailaError as error:
+                self._check_stop()
+                if not self._is_outage(error):
+                    raise
+                if not has_failed:
+                    has_failed = True
+                    self._warn("worker %r waits for its storage: %s", self._agent.agent_id, error)
+            else:
+                if has_failed:
+                    self._warn("worker %r has reached its storage again", self._agent.agent_id)
+                return result
+            self._draw("waiting for the storage", now=True)
+            self._sleep(pause)
+            self._check_stop()
+            pause = min(2 * pause, _MAX_PAUSE)
+
+    def _is_outage(self, error: LailaError) -> bool:
+        from laila.tables.retrying_table import is_transient  # a worker on a directory needs no pools
+
+        if isinstance(error, StorageError) and error.retryable and error.reason != "EACCES":
+            # A full or read-only disk is a mistake in the settings at first, and later something to wait for.
+            return self._has_registered or (self._agent._storage.is_remote and is_transient(error))
+        return is_transient(error)
+
+    # -- stopping ----------------------------------------------------------------------------------------
+
+    def _check_stop(self) -> None:
+        if self._is_terminated:
+            raise _Terminated
+        self._agent._require_open_agent()
+
+    @contextlib.contextmanager
+    def _handling_sigterm(self) -> Iterator[None]:
+        """Turn SIGTERM into SystemExit, unless the program has a handler of its own, or this is another thread."""
+        pid = os.getpid()
+
+        def terminate(*_: object) -> None:
+            signal.signal(signal.SIGTERM, signal.SIG_DFL)  # a second signal ends the process at once
+            if os.getpid() != pid:  # the function has forked
+                signal.raise_signal(signal.SIGTERM)
+            self._is_terminated = True
+            self.wake()
+            if self._is_in_function:  # a call on the storage is finished first, so that no result is lost
+                raise _Terminated
+
+        is_main_thread = threading.current_thread() is threading.main_thread()
+        if not is_main_thread or signal.getsignal(signal.SIGTERM) != signal.SIG_DFL:
+            yield
+            return
+        signal.signal(signal.SIGTERM, terminate)
+        try:
+            yield
+        finally:
+            if signal.getsignal(signal.SIGTERM) is terminate:
+                signal.signal(signal.SIGTERM, signal.SIG_DFL)
+        if self._is_terminated:
+            raise _Terminated
+
+    # -- reporting ---------------------------------------------------------------------------------------
+
+    def _warn(self, message: str, *arguments: object) -> None:
+        self._clear_line()
+        log.warning(message, *arguments)
+
+    def _draw(self, activity: str, *, now: bool = False) -> None:
+        if self._line is None or (not now and time.monotonic() < self._drawn_at + _DRAW_INTERVAL):
+            return
+        self._drawn_at = time.monotonic()
+        ended = self._finished + self._failed
+        share = ended / (ended + len(self._pending)) if self._source is None else None
+        counts = f"{self._finished:,} finished, {self._failed:,} failed, {len(self._pending):,} to go"
+        self._line.draw(self._agent.agent_id, share, f"{counts}; {activity}")
+
+    def _clear_line(self) -> None:
+        if self._line is not None:
+            self._line.clear()
+            self._drawn_at = 0.0

@@ -1,0 +1,448 @@
+"""`DistributedAgent.run`. The expiry is an hour, so a worker that relied on its timers would make a test time out."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import os
+import pty
+import signal
+import subprocess
+import sys
+import threading
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator
+from concurrent.futures import Future
+from pathlib import Path
+from queue import SimpleQueue
+from typing import Any
+
+import pytest
+
+from laila import DistributedAgent
+from laila.agents import RunSummary
+from laila.agents import worker as worker_module
+from laila.agents.worker import Worker
+from laila.errors import BadName, BadValue, Denied, StorageError
+from laila.pools import MemoryPool, Pool
+from laila.pools.table import ANY_VERSION, PoolTable
+from laila.tables import retrying_table
+from tests.agents.support import WAIT_TIMEOUT, task_statuses
+from tests.locks.servers import DurablePostgresServer, started
+from tests.peering.support import SECRET
+from tests.support.clock import ManualClock
+from tests.support.forked import Forked
+from tests.support.waiting import wait_until
+from tests.tables.storages import POSTGRES, S3, opened_storage
+
+pytestmark = pytest.mark.real  # each worker has a keeper process
+Make = Callable[..., DistributedAgent]
+STORAGES = ["volume", "memory", "nodes", "replicas", POSTGRES, S3]
+
+
+@pytest.fixture
+def storage(request: pytest.FixtureRequest, shared: Path) -> Iterator[Pool | str]:
+    if request.param == "volume":
+        yield str(shared)
+    else:
+        with opened_storage(request.param, shared.parent) as opened:
+            yield opened
+
+
+@pytest.fixture
+def agent_in(storage: Pool | str) -> Iterator[Make]:
+    with contextlib.ExitStack() as stack:
+        yield lambda agent_id, **options: stack.enter_context(
+            DistributedAgent(agent_id, storage, **{"expiry": 3600, "secret": SECRET, **options})
+        )
+
+
+@pytest.fixture
+def sleepers(monkeypatch: pytest.MonkeyPatch) -> set[str]:
+    """The ids of the agents whose `run` is in a long sleep."""
+    asleep: set[str] = set()
+    sleep = Worker._sleep
+
+    def noted(worker: Worker, seconds: float) -> None:
+        if seconds > 10:
+            asleep.add(worker._agent.agent_id)
+        sleep(worker, seconds)
+        asleep.discard(worker._agent.agent_id)
+
+    monkeypatch.setattr(Worker, "_sleep", noted)
+    return asleep
+
+
+def running(
+    agent: DistributedAgent, function: Callable[[str], Any], tasks: Iterable[str], **options: Any
+) -> Future[RunSummary]:
+    future = Future[RunSummary]()
+
+    def run() -> None:
+        try:
+            future.set_result(agent.run(function, tasks, **options))
+        except BaseException as error:
+            future.set_exception(error)
+
+    threading.Thread(target=run, daemon=True).start()
+    return future
+
+
+class Gate:
+    """A function that records its tasks, and blocks in one of them until it is opened."""
+
+    def __init__(self, task: str) -> None:
+        self.calls: list[str] = []
+        self.open = threading.Event()
+        self._task = task
+        self._reached = threading.Event()
+
+    def __call__(self, task: str) -> dict[str, str]:
+        self.calls.append(task)
+        if task == self._task:
+            self._reached.set()
+            assert self.open.wait(WAIT_TIMEOUT)
+        return {"output": task.upper()}
+
+    def await_call(self) -> None:
+        assert self._reached.wait(WAIT_TIMEOUT)
+
+
+@pytest.mark.thorough(but=["volume", "nodes", "postgres"])
+@pytest.mark.parametrize("storage", STORAGES, indirect=True)
+def test_workers_run_each_task_once(agent_in: Make) -> None:
+    tasks = [f"task-{number}" for number in range(40)]
+    calls: list[str] = []
+    futures = [running(agent_in(name), calls.append, tasks) for name in "abc"]
+    summaries = [future.result(WAIT_TIMEOUT) for future in futures]
+    assert sorted(calls) == sorted(tasks)
+    assert {summary[:3] for summary in summaries} == {(40, 0, 0)}
+    assert sum(summary.published for summary in summaries) == 40
+    assert agent_in("late").run(calls.append, iter(tasks)) == (40, 0, 0, 0)
+
+
+def test_a_single_worker_keeps_the_order(make: Make) -> None:
+    calls: list[str] = []
+    make("worker").run(calls.append, list("cabca"))
+    assert calls == list("cab")
+
+
+@pytest.mark.thorough(but=["volume", "nodes", "postgres"])
+@pytest.mark.parametrize("storage", STORAGES, indirect=True)
+def test_an_idle_worker_is_woken_by_a_release_and_by_a_result(agent_in: Make, sleepers: set[str]) -> None:
+    holder = agent_in("holder").start_heartbeat()
+    tasks = [f"task-{number}" for number in range(20)]
+    assert all(map(holder.claim_task, tasks))
+    calls: list[str] = []
+    future = running(agent_in("idle"), calls.append, tasks)
+    for task in tasks[:2]:  # it watches only one task
+        wait_until(lambda: sleepers)
+        holder.release_task(task)
+        assert holder.wait_result(task, WAIT_TIMEOUT)["agent_id"] == "idle"
+    wait_until(lambda: sleepers)
+    for task in tasks[2:]:
+        holder.publish_result(task, {})
+    assert future.result(WAIT_TIMEOUT) == (20, 0, 0, 2)
+
+
+@pytest.mark.parametrize("storage", ["memory"], indirect=True)
+def test_one_look_at_running_tasks_takes_three_requests(
+    agent_in: Make, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    tasks = [f"task-{number}" for number in range(40)]
+    for number in range(4):
+        assert all(map(agent_in(f"busy-{number}").start_heartbeat().claim_task, tasks[number::4]))
+    idle = agent_in("idle").start_heartbeat()
+    assert not idle.claim_task(tasks[0])
+    monkeypatch.setattr("laila.agents.tasks._RUNNING_FOR", 3600)
+    requests: list[str] = []
+    for name in ("get", "status_bytes", "put"):
+        call = getattr(PoolTable, name)
+        monkeypatch.setattr(
+            PoolTable, name, lambda *args, call=call, **options: requests.append("") or call(*args, **options)
+        )
+    assert not any(map(idle.claim_task, idle.pending_tasks(tasks)))
+    assert len(requests) == 3
+
+
+@pytest.mark.parametrize("storage", ["volume", "memory"], indirect=True)
+def test_retries_wait_longer_each_time_whichever_worker_makes_them(
+    agent_in: Make, sleepers: set[str], caplog: pytest.LogCaptureFixture
+) -> None:
+    def fail(task: str) -> None:
+        calls.append(task)
+        raise ConnectionError("the mail server restarts")
+
+    clock = ManualClock()
+    calls: list[str] = []
+    for attempt, delay in enumerate((100, 200, 400), 1):
+        with agent_in(f"worker-{attempt}", clock=clock) as worker:
+            future = running(worker, fail, ["mail"], retry_delay=100)
+            wait_until(lambda attempt=attempt: len(calls) == attempt and sleepers)
+        assert future.result(WAIT_TIMEOUT) == (0, 0, 1, 0)
+        other = agent_in(f"other-{attempt}", clock=clock).start_heartbeat()
+        clock.advance(delay - 1)
+        other.heartbeat()
+        assert not other.claim_task("mail")
+        clock.advance(2)
+        other.heartbeat()
+        assert other.claim_task("mail")
+        other.close()
+    assert "the mail server restarts" in caplog.text
+
+
+def test_a_task_is_retried_and_then_given_up(make: Make) -> None:
+    def work(task: str) -> Any:
+        calls[task] += 1
+        if task == "flaky" and calls[task] < 3:
+            raise ConnectionError
+        return {"value": float("nan")} if task == "invalid" else {}
+
+    calls = Counter[str]()
+    worker = make("worker", max_attempts=3)
+    assert worker.run(work, ["flaky", "invalid"], retry_delay=0.01) == (1, 1, 0, 1)
+    assert calls == {"flaky": 3, "invalid": 3}
+    assert task_statuses(worker) == {"flaky": "finished", "invalid": "failed"}
+
+
+def test_workers_outlast_an_outage_and_keep_their_results(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(retrying_table, "MAX_OUTAGE", 0.0)
+    with contextlib.ExitStack() as stack:
+        server = stack.enter_context(contextlib.closing(started(DurablePostgresServer)))
+        busy, idle = (
+            stack.enter_context(DistributedAgent(name, server.url, expiry=3600)) for name in ("busy", "idle")
+        )
+        gate = Gate("report")
+        futures = [running(busy, gate, ["report"])]
+        gate.await_call()
+        futures.append(running(idle, gate, ["report"]))
+        server.stop()
+        gate.open.set()
+        wait_until(lambda: "'busy' waits for its storage" in caplog.text)
+        server.start()
+        assert [future.result(WAIT_TIMEOUT) for future in futures] == [(1, 0, 0, 1), (1, 0, 0, 0)]
+    assert gate.calls == ["report"]
+
+
+def test_a_worker_waits_for_a_volume_that_has_gone(
+    make: Make, shared: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    gate = Gate("first")
+    future = running(make("worker"), gate, ["first", "second"])
+    gate.await_call()
+    away = shared.rename(shared.with_name("away"))
+    gate.open.set()
+    wait_until(lambda: "waits for its storage" in caplog.text)
+    away.rename(shared)
+    assert future.result(WAIT_TIMEOUT) == (2, 0, 0, 2)
+    assert gate.calls == ["first", "second"]
+
+
+def test_a_new_worker_watches_for_one_expiry_before_it_takes_over(sleepers: set[str]) -> None:
+    clock = ManualClock()
+    with (
+        MemoryPool() as pool,
+        DistributedAgent("healthy", pool, expiry=3600, clock=clock) as healthy,
+        DistributedAgent("new", pool, expiry=3600, clock=clock) as new,
+    ):
+        healthy.register()
+        assert healthy.claim_task("long")
+        clock.advance(100_000)  # the outage
+        calls: list[str] = []
+        future = running(new, calls.append, ["long"])
+        wait_until(lambda: sleepers or future.done())
+        healthy.publish_result("long", {})
+        assert future.result(WAIT_TIMEOUT) == (1, 0, 0, 0)
+
+
+def test_the_task_of_a_dead_worker_is_taken_over(make: Make) -> None:
+    dead = make("dead", expiry=0.2)
+    dead.register()
+    assert dead.claim_task("task")
+    assert make("worker").run(lambda task: None, ["task"]) == (1, 0, 0, 1)
+
+
+@pytest.mark.parametrize("storage", ["memory"], indirect=True)
+def test_a_heartbeat_ends_the_claim_of_a_lost_result(agent_in: Make, storage: Pool) -> None:
+    first = agent_in("first").start_heartbeat()
+    second = agent_in("second").start_heartbeat()
+    assert first.claim_task("lost")
+    assert first.claim_task("held")
+    first.heartbeat()
+    (row,) = storage.table.get(["tasks/lost"])
+    first.publish_result("lost", {})
+    storage.table.put("tasks/lost", ANY_VERSION, row.value, row.summary)
+    first.heartbeat()
+    assert first.claim_task("new")
+    assert task_statuses(second) == {"lost": "open", "held": "running", "new": "running"}
+    assert second.claim_task("lost")
+
+
+@pytest.mark.parametrize("storage", ["memory"], indirect=True)
+def test_a_worker_repeats_a_lost_result_and_publishes_after_a_lost_claim(
+    agent_in: Make, storage: Pool
+) -> None:
+    def work(task: str) -> None:
+        calls.append(task)
+        if calls == ["first", "second"]:
+            for lost in calls:
+                storage.table.delete(f"tasks/{lost}", ANY_VERSION)
+
+    calls: list[str] = []
+    worker = agent_in("worker")
+    assert worker.run(work, ["first", "second"]) == (2, 0, 0, 3)
+    assert calls == ["first", "second", "first"]
+    assert task_statuses(worker) == {"first": "finished", "second": "finished"}
+
+
+def test_an_endless_iterator_is_read_only_so_far_ahead(make: Make, monkeypatch: pytest.MonkeyPatch) -> None:
+    def work(task: str) -> None:
+        calls.append(task)
+        assert next(yielded) - 2 * len(calls) <= 2 * 5
+        if len(calls) == 30:
+            worker.close()
+
+    monkeypatch.setattr(worker_module, "MAX_PENDING", 5)
+    yielded = itertools.count()
+    calls: list[str] = []
+    worker = make("worker", max_attempts=1)
+    summary = worker.run(work, map(str, yielded))
+    assert (summary.finished, summary.failed) == (29, 0)
+
+
+def test_a_worker_retries_while_its_iterator_blocks(make: Make, caplog: pytest.LogCaptureFixture) -> None:
+    def work(task: str) -> None:
+        calls.append(task)
+        if len(calls) == 1:
+            raise ConnectionError
+
+    def names() -> Iterator[str]:
+        yield from iter(queue.get, "")
+        raise KeyError("the iterator's own error")
+
+    queue = SimpleQueue[str]()
+    calls: list[str] = []
+    worker = make("worker")
+    future = running(worker, work, names(), retry_delay=0.01)
+    for task in ("first", "second"):
+        queue.put("no/name")
+        queue.put(task)
+        worker.wait_result(task, WAIT_TIMEOUT)
+    queue.put("last")
+    queue.put("")
+    with pytest.raises(KeyError, match="own error"):
+        future.result(WAIT_TIMEOUT)
+    assert calls == ["first", "first", "second", "last"]
+    assert "'no/name' cannot name a task" in caplog.text
+
+
+@pytest.mark.parametrize("storage", ["volume", "memory"], indirect=True)
+def test_clean_up_spares_new_results_and_what_a_worker_has_yet_to_see(agent_in: Make) -> None:
+    clock = ManualClock()
+    slow, fast, cleaner = (agent_in(name, clock=clock, expiry=100) for name in ("slow", "fast", "cleaner"))
+
+    def let_time_pass(seconds: int) -> None:
+        for _ in range(seconds // 50):
+            clock.advance(50)
+            for agent in (slow, fast):
+                agent.start_heartbeat().heartbeat()
+
+    fast.run(lambda task: None, ["old"])
+    let_time_pass(200)
+    gate = Gate("a")
+    future = running(slow, gate, list("abc"))
+    gate.await_call()
+    fast.run(gate, list("bc"))
+    let_time_pass(200)
+    assert cleaner.remove_tasks("finished") == []
+    assert cleaner.remove_tasks("finished", older_than=0) == ["old"]
+    gate.open.set()
+    assert future.result(WAIT_TIMEOUT) == (3, 0, 0, 1)
+    assert gate.calls == list("abc")
+    let_time_pass(50)
+    assert cleaner.remove_tasks("finished", older_than=150) == ["b", "c"]
+
+
+def test_clean_up_goes_on_beside_an_endless_worker(make: Make) -> None:
+    queue = SimpleQueue[str]()
+    worker = make("worker", expiry=0.2)
+    future = running(worker, lambda task: None, iter(queue.get, ""))
+    queue.put("task")
+    worker.wait_result("task", WAIT_TIMEOUT)
+    cleaner = make("cleaner")
+    wait_until(lambda: cleaner.remove_tasks("finished", older_than=0))
+    assert not future.done()
+    queue.put("")
+    future.result(WAIT_TIMEOUT)
+
+
+def test_bad_arguments_are_refused_before_any_attempt(make: Make, tmp_path: Path) -> None:
+    async def coroutine(task: str) -> None:
+        pass
+
+    worker = make("worker")
+    for function, tasks in ((["task"], print), (coroutine, ["task"]), (print, "task"), (print, 3)):
+        with pytest.raises(BadValue):
+            worker.run(function, tasks)
+    with pytest.raises(BadName):
+        worker.run(print, ["task", "no/name"])
+    with pytest.raises(BadValue, match="retry_delay"):
+        worker.run(print, ["task"], retry_delay=-1)
+    assert worker.tasks() == []
+    lost = make("lost", tmp_path / "lost")
+    (tmp_path / "lost").rename(tmp_path / "elsewhere")
+    with pytest.raises(StorageError):
+        lost.run(print, ["task"])
+
+
+def test_a_worker_ends_when_another_process_has_taken_its_id(make: Make) -> None:
+    with pytest.raises(Denied, match="registered again"):
+        make("worker").run(lambda task: make("worker").register(), ["first", "second"])
+
+
+WORKER = """
+import signal, sys, time
+from laila import DistributedAgent
+
+def work(task):
+    if task == "long":
+        print("working", flush=True)
+        while True:
+            time.sleep(0.1)
+
+with DistributedAgent("worker", sys.argv[1], expiry=3600) as worker:
+    if sys.argv[2:]:
+        signal.signal(signal.SIGTERM, lambda *_: sys.exit(7))
+    worker.run(work, ["short"])
+    assert sys.argv[2:] or signal.getsignal(signal.SIGTERM) == signal.SIG_DFL
+    worker.run(work, ["short", "long"])
+"""
+
+
+@pytest.mark.parametrize(("arguments", "status", "failures"), [([], 143, 0), (["own handler"], 7, 1)])
+def test_sigterm_frees_the_task(
+    make: Make, shared: Path, arguments: list[str], status: int, failures: int
+) -> None:
+    with Forked([sys.executable, "-c", WORKER, shared, *arguments], stdout=subprocess.PIPE) as worker:
+        assert worker.stdout.readline() == b"working\n"
+        worker.send_signal(signal.SIGTERM)
+        assert worker.wait(WAIT_TIMEOUT) == status
+    long, _ = make("reader").tasks()
+    assert (long["status"], len(long["failures"])) == ("open", failures)
+
+
+def test_a_terminal_shows_the_progress(shared: Path) -> None:
+    terminal, device = pty.openpty()
+    environ = os.environ | {"TERM": "xterm", "COLUMNS": "120"}
+    command = [sys.executable, "-c", WORKER, shared]
+    with subprocess.Popen(command, stdout=device, stderr=device, env=environ) as worker:
+        os.close(device)
+        shown = b""
+        while b"working" not in shown:
+            shown += os.read(terminal, 4096)
+        worker.terminate()
+    os.close(terminal)
+    assert b"50%" in shown
+    assert b"1 finished, 0 failed, 1 to go; running long" in shown
