@@ -237,8 +237,10 @@ class Holdings:
         self._renewals += 1
         if self._claim is not None:
             self._claim = replace(claim, renewals=self._renewals)
-        # A task joins `tasks` before it leaves `_changing`, so this order misses none.
-        held = frozenset(map(task_digest, [*self._changing.copy(), *self.tasks.copy()]))
+        # A task joins the next of these before it leaves the one before, so this order misses none.
+        held = frozenset(
+            map(task_digest, [*self._changing.copy(), *self.tasks.copy(), *self.abandoned.copy()])
+        )
         horizon = min(self.horizons.copy().values(), default=0)
         self._stored.write(_name(claim), Heartbeat(claim.lease, self._renewals, at, held, horizon))
         self._claim = replace(claim, renewals=self._renewals, at=at)

@@ -273,11 +273,15 @@ def test_beats_are_small_and_checked(tmp_path: Path) -> None:
         write_in_place(path, Heartbeat(beat.instance, count, 10**14).encode())
     assert (path.stat().st_ino, path.stat().st_size) == (inode, 87)
     line = path.read_bytes()
-    for torn in (line[:-1], line[:70] + beat.encode()[70:], line + b"x", b"", b"x" * 108, line.replace(b"1 ", b"2 ", 1),
+    for torn in (line[:-1], line[:70] + beat.encode()[70:], b"x" + line, b"", b"x" * 108, line.replace(b"1 ", b"2 ", 1),
                  Heartbeat(beat.instance, 1, 10**14 + 1).encode()):  # fmt: skip
         path.write_bytes(torn)
         assert Heartbeat.read(path) is None
     assert Heartbeat.read(tmp_path / "none.beat") is None
+    for held in (range(2000), range(1), ()):  # a shorter line leaves the end of the longer one behind
+        lease = Heartbeat(beat.instance, 1, 5, frozenset(held), horizon=len(held))
+        write_in_place(path, lease.encode())
+        assert Heartbeat.read(path) == lease
 
 
 def test_wall_clock_is_for_people(make: Make) -> None:

@@ -1,4 +1,4 @@
-"""A directory in long use: the documented loop, new keys, cleaning up, and deletion or restoration."""
+"""A directory in long use: the worker loop, new keys, cleaning up, and deletion or restoration."""
 
 from __future__ import annotations
 
@@ -28,7 +28,6 @@ from laila.system.secret import new_secret
 from tests.agents.support import ids, mounts, seed_class, task_statuses
 from tests.stores.shared.child import run
 from tests.stores.shared.mounts import mounted
-from tests.support import pages
 from tests.support.clock import ManualClock
 from tests.support.effort import THOROUGH
 from tests.support.system_calls import Stopped
@@ -65,15 +64,8 @@ def start(make: Make, clock: ManualClock) -> Make:
     return start_one
 
 
-def documented_loop() -> Any:
-    (block,) = (block for block in pages.blocks("docs/library/shared.md") if "claim_task" in block.text)
-    names: dict[str, Any] = {}
-    exec(block.text.partition("\nwith DistributedAgent")[0], names)  # noqa: S102  # the program under test
-    return names["run"]
-
-
 @pytest.mark.usefixtures("any_volume")
-def test_the_documented_loop_survives_bad_tasks(start: Make) -> None:
+def test_the_loop_survives_bad_tasks(start: Make) -> None:
     runs = Counter[str]()
 
     def work(task: str) -> dict[str, Any]:
@@ -81,21 +73,21 @@ def test_the_documented_loop_survives_bad_tasks(start: Make) -> None:
         return {"mean": numpy.float32(task)}
 
     worker = start("worker", max_attempts=2)
-    documented_loop()(worker, ["raises", "nan", "0.5"], work)
+    worker.run(work, ["raises", "nan", "0.5"], retry_delay=0)
     assert runs == {"raises": 2, "nan": 2, "0.5": 1}
     assert task_statuses(worker) == {"raises": "failed", "nan": "failed", "0.5": "finished"}
 
 
-def test_the_documented_loop_ends_at_close_and_frees_its_task(start: Make) -> None:
+def test_the_loop_ends_at_close_and_frees_its_task(start: Make) -> None:
     worker = start("worker", max_attempts=1)
-    documented_loop()(worker, ["first", "second"], lambda task: {"closed": worker.close()})
+    worker.run(lambda task: {"closed": worker.close()}, ["first", "second"])
     assert list(task_statuses(start("reader")).values()) == ["open"]
 
 
-def test_the_documented_loop_frees_its_task_at_sys_exit(start: Make) -> None:
+def test_the_loop_frees_its_task_at_sys_exit(start: Make) -> None:
     worker = start("worker", max_attempts=1)
     with pytest.raises(SystemExit):
-        documented_loop()(worker, ["task"], sys.exit)
+        worker.run(sys.exit, ["task"])
     assert task_statuses(worker) == {"task": "failed"}
 
 
@@ -140,12 +132,12 @@ def test_work_under_another_secret_is_neither_repeated_nor_removed(
     with pytest.raises(UntrustedSigner):
         secretless.claim_task("task")
     other = make("other", secret=new_secret())
-    documented_loop()(other, ["task"], pytest.fail)
+    assert other.run(pytest.fail, ["task"]).failed == 1
     assert "'task' is skipped" in caplog.text
     assert task_statuses(other) == {"task": "untrusted"}
     for stranger in (secretless, other):
         stranger.publish_result("task", {})
-        assert stranger.remove_tasks("finished") == []
+        assert stranger.remove_tasks("finished", older_than=0) == []
     assert worker.get_result("task") == published
 
 
@@ -159,7 +151,7 @@ def test_readers_get_the_result_that_replaces_a_strangers(
         patch.setattr(time, "sleep", lambda _: worker.publish_result("task", {}))
         assert worker.wait_result("task", 3600)["agent_id"] == "worker"
     assert seed_class()("seed", str(shared)).get_result("task")["agent_id"] == "worker"
-    assert worker.remove_tasks("finished") == ["task"]
+    assert worker.remove_tasks("finished", older_than=0) == ["task"]
 
 
 @pytest.mark.parametrize("late_record", ["tombstone", "result"])
@@ -173,14 +165,14 @@ def test_a_late_record_costs_no_acknowledged_result(
 
     def overtaken(source: Path, target: Path, **options: Any) -> None:
         monkeypatch.setattr(os, "link", link)
-        assert first.remove_tasks("finished") == ["task"]
+        assert first.remove_tasks("finished", older_than=0) == ["task"]
         first.publish_result("task", {"run": 2})
         link(source, target, **options)
         second.publish_result("task", {"run": 2})
 
     monkeypatch.setattr(os, "link", overtaken)
     if late_record == "tombstone":
-        assert late.remove_tasks("finished") == []
+        assert late.remove_tasks("finished", older_than=0) == []
     else:
         late.publish_result("task", {})
     assert [found["agent_id"] for found in first.get_results("task")][:2] == ["first", "second"]
@@ -235,7 +227,7 @@ def test_removing_leaves_no_files_and_a_paused_agent_returns(
     clock.advance(4000)
     cleaner.heartbeat()
     assert cleaner.remove_tasks("failed") == []
-    assert cleaner.remove_tasks("finished") == ["task", "task.1"]
+    assert cleaner.remove_tasks("finished", older_than=0) == ["task", "task.1"]
     assert cleaner.remove_expired_agents() == ["worker"]
     assert [*shared.rglob("task*"), *shared.rglob("worker*")] == []
     assert worker.claim_task("task")
@@ -253,7 +245,7 @@ def test_a_paused_worker_cannot_publish_into_a_removed_task(start: Make, clock: 
     clock.advance(4000)
     assert other.claim_task("task")
     other.publish_result("task", {})
-    assert other.remove_tasks("finished") == ["task"]
+    assert other.remove_tasks("finished", older_than=0) == ["task"]
     assert other.claim_task("task")
     assert isinstance(paused.finish(), LockLost)
     other.publish_result("task", {})
@@ -276,7 +268,7 @@ def test_a_removal_that_is_overtaken_erases_no_later_result(start: Make, shared:
         published = worker.publish_result("task", {"stop": stop})
         assert isinstance(paused.finish(), list | LockLost | StorageError)
         assert worker.get_results("task") == [published]
-        assert worker.remove_tasks("finished") == ["task"]
+        assert worker.remove_tasks("finished", older_than=0) == ["task"]
         if not paused.call:
             break
     assert stop > 2
@@ -293,7 +285,7 @@ agent = DistributedAgent("worker", sys.argv[1])
 agent.publish_result("first", {"text": "x" * 40_000})
 with contextlib.suppress(OSError), open(sys.argv[1] + "/filler", "wb") as file:
     file.write(bytes(1 << 20))
-print(agent.remove_tasks("finished"), agent.publish_result("second", {})["status"])
+print(agent.remove_tasks("finished", older_than=0), agent.publish_result("second", {})["status"])
 """
     assert run(program, shared, before=mounted(shared, "size=128k")) == "['first'] ok\n"
 

@@ -450,10 +450,9 @@ def test_waiting_does_not_hammer(make: Make, shared: Path, monkeypatch: pytest.M
     """In a second and a half some twenty looks, and none after half a second without."""
     polls: list[float] = []
     agent = make("reader")
-    get_result = agent.get_result
-    monkeypatch.setattr(
-        agent, "get_result", lambda task: (polls.append(time.monotonic()), get_result(task))[1]
-    )
+    logs = agent._storage.logs
+    read = logs.read
+    monkeypatch.setattr(logs, "read", lambda task: (polls.append(time.monotonic()), read(task))[1])
     with pytest.raises(DeadlineExceeded):
         agent.wait_result("task-1", 1.5)
     assert 8 <= len(polls) <= 30

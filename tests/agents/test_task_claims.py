@@ -284,7 +284,7 @@ def test_a_late_record_that_is_never_withdrawn_is_void(
     holder.publish_result("task", {})
     path = next(shared.rglob("task.2.maif"))
     record = path.read_bytes()
-    other.remove_tasks("finished")
+    other.remove_tasks("finished", older_than=0)
     assert other.claim_task("task")
     path.write_bytes(record)
     assert (task_statuses(other), other.get_result("task")) == ({"task": "running"}, None)
@@ -310,7 +310,7 @@ def test_a_stranger_blocks_no_task(make: Make, lacks: str) -> None:
     stranger.release_task("failed", "no secret")
     stranger.publish_result("finished", {})
     if secret is not None:
-        assert stranger.remove_tasks("finished") == ["finished"]
+        assert stranger.remove_tasks("finished", older_than=0) == ["finished"]
     clock.advance(4000)
     assert proper.pending_tasks(tasks) == tasks
     assert not any(task["failures"] for task in proper.tasks())

@@ -106,7 +106,7 @@ def test_running_programs_accept_what_is_restored(site: CombinedSite, file: Path
         store.add("plan", "new")
         store.remove("plan")
         agent.publish_result("task", {})
-        agent.remove_tasks("finished")
+        agent.remove_tasks("finished", older_than=0)
         with site.machine("operator"):
             assert site.restore(file) == 0
         assert store.load("plan").texts == ["old"]
@@ -141,7 +141,7 @@ def test_a_result_is_restored_although_another_worker_has_begun_its_task(
         assert first.claim_task("task")
         first.publish_result("task", {})
         assert site.back_up(file) == 0
-        first.remove_tasks("finished")
+        first.remove_tasks("finished", older_than=0)
         assert second.claim_task("task")
         assert site.restore(file) == 0
         assert second.get_result("task")["agent_id"] == "first"
@@ -151,7 +151,7 @@ def test_another_result_is_replaced_only_on_request(site: CombinedSite, file: Pa
     with DistributedAgent("app", site.jobs) as agent:
         agent.publish_result("task", {"run": 1})
         assert site.back_up(file) == 0
-        agent.remove_tasks("finished")
+        agent.remove_tasks("finished", older_than=0)
         agent.publish_result("task", {"run": 2})
         for options, code, run in [((), 1, 2), (("--keep-existing",), 0, 2), (("--overwrite",), 0, 1)]:
             assert site.restore(file, *options) == code

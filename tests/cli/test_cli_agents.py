@@ -195,6 +195,12 @@ def test_tasks_are_listed_and_removed(tmp_path: Path) -> None:
         assert f"held running worker-1 {os.getpid()} 0 -" in lines
         assert "poison failed - - 5 agent 'worker-1' reported ValueError('bad input')" in lines
         assert lines[-1] == "tasks: 1 failed, 1 finished, 1 open, 1 running"
-        found = json.loads(shop.run("agents", "--remove", "finished", "--remove", "expired", "--json"))
+        remove = ("agents", "--remove", "finished", "--remove", "expired")
+        assert shop.run(*remove, "--older-than", "2h").splitlines() == [
+            "finished tasks removed: 0",
+            "expired agents removed: 0",
+            "finished tasks spared: 1 (newer than 2.0 h, see --older-than; or a worker may still need them)",
+        ]
+        found = json.loads(shop.run(*remove, "--older-than", "0", "--json"))
         assert found["removed"] == {"finished": ["task-1"], "expired": ["worker-2"]}
         assert [task["task_id"] for task in shop.first.tasks()] == ["held", "poison", "task-2"]

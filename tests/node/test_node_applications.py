@@ -104,7 +104,7 @@ def test_applications_share_no_names_and_outlast_a_new_secret(tmp_path: Path) ->
             with connect(shop) as one, connect(shop) as same, connect(blog) as other, one.lock("scheduler"):
                 assert same.lock("scheduler").try_acquire() is None
                 other.lock("scheduler").try_acquire().release()
-            assert command("agents", "--store", shop, "--remove", "finished") == 0
+            assert command("agents", "--store", shop, "--remove", "finished", "--older-than", "0") == 0
             assert site.renew("first", "second") == 0
         laila.activate_policy(site.enter_context(laila.Policy()))
         with site.machine("reader", "second"):

@@ -153,7 +153,7 @@ def test_a_task_is_taken_over_and_gets_one_result(users: Users) -> None:
         slow.publish_result("task", {"by": "slow"})
     other.publish_result("task", {"by": "other"})
     assert (slow.pending_tasks(["task"]), slow.get_result("task")["result"]) == ([], {"by": "other"})
-    assert (other.remove_expired_agents(), other.remove_tasks("finished"), other.tasks()) == (
+    assert (other.remove_expired_agents(), other.remove_tasks("finished", older_than=0), other.tasks()) == (
         ["slow"],
         ["task"],
         [],
