@@ -62,7 +62,7 @@ MAX_RETRY_DELAY = 3600.0
 _HEAD_START = 1.25
 """An agent that has failed a task waits this many times the delay, so that an idle one that has not comes first."""
 _LOGS_PER_READ = 256
-_RUNNING_FOR = 1.0
+RUNNING_FOR = 1.0
 """Seconds for which a claim relies on `pending` having seen that a task is running."""
 _MAX_CLOCK_LEAD = 86_400_000
 """Milliseconds. A time further ahead is from the clock of another storage, whose backup was restored here."""
@@ -367,7 +367,7 @@ class Tasks:
     def pending(self, task_ids: Sequence[str], agent_id: str, leases: Container[str]) -> list[str]:
         """Return the tasks that are open or running."""
         states = self.look(task_ids, agent_id, {})
-        lapses = time.monotonic() + _RUNNING_FOR
+        lapses = time.monotonic() + RUNNING_FOR
         self._seen_running = {
             task_id: (state.until, lapses)
             for task_id, state in states.items()
@@ -439,8 +439,8 @@ class Tasks:
                 return False
         if predecessor is not None:
             log.warning(
-                "took task %r over from agent %r, which died or sent no heartbeat for %g s; if it was only busy, give "
-                "it a longer expiry",
+                "took task %r over from agent %r, which died, sent no heartbeat for %g s, or whose result the storage "
+                "has lost; if it was only busy, give it a longer expiry",
                 task_id,
                 predecessor.agent_id,
                 predecessor.expiry,

@@ -164,6 +164,8 @@ def test_a_late_record_costs_no_acknowledged_result(
     link = os.link
 
     def overtaken(source: Path, target: Path, **options: Any) -> None:
+        if Path(source).is_dir():  # this only makes the client look a name up again
+            link(source, target, **options)
         monkeypatch.setattr(os, "link", link)
         assert first.remove_tasks("finished", older_than=0) == ["task"]
         first.publish_result("task", {"run": 2})

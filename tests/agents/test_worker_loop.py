@@ -22,7 +22,6 @@ import pytest
 from laila import DistributedAgent
 from laila.agents import RunSummary
 from laila.agents import worker as worker_module
-from laila.agents.worker import Worker
 from laila.errors import BadName, BadValue, Denied, StorageError
 from laila.pools import MemoryPool, Pool
 from laila.pools.table import ANY_VERSION, PoolTable
@@ -58,18 +57,20 @@ def agent_in(storage: Pool | str) -> Iterator[Make]:
 
 
 @pytest.fixture
-def sleepers(monkeypatch: pytest.MonkeyPatch) -> set[str]:
-    """The ids of the agents whose `run` is in a long sleep."""
-    asleep: set[str] = set()
-    sleep = Worker._sleep
+def sleepers(monkeypatch: pytest.MonkeyPatch) -> set[object]:
+    """Has one item for each `run` that is in a long sleep."""
+    asleep: set[object] = set()
 
-    def noted(worker: Worker, seconds: float) -> None:
-        if seconds > 10:
-            asleep.add(worker._agent.agent_id)
-        sleep(worker, seconds)
-        asleep.discard(worker._agent.agent_id)
+    class Wakeups(SimpleQueue[None]):
+        def get(self, block: bool = True, timeout: float | None = None) -> None:
+            if timeout is not None and timeout > 10:
+                asleep.add(self)
+            try:
+                super().get(block, timeout)
+            finally:
+                asleep.discard(self)
 
-    monkeypatch.setattr(Worker, "_sleep", noted)
+    monkeypatch.setattr(worker_module, "SimpleQueue", Wakeups)
     return asleep
 
 
@@ -129,7 +130,7 @@ def test_a_single_worker_keeps_the_order(make: Make) -> None:
 
 @pytest.mark.thorough(but=["volume", "nodes", "postgres"])
 @pytest.mark.parametrize("storage", STORAGES, indirect=True)
-def test_an_idle_worker_is_woken_by_a_release_and_by_a_result(agent_in: Make, sleepers: set[str]) -> None:
+def test_an_idle_worker_is_woken_by_a_release_and_by_a_result(agent_in: Make, sleepers: set[object]) -> None:
     holder = agent_in("holder").start_heartbeat()
     tasks = [f"task-{number}" for number in range(20)]
     assert all(map(holder.claim_task, tasks))
@@ -154,7 +155,7 @@ def test_one_look_at_running_tasks_takes_three_requests(
         assert all(map(agent_in(f"busy-{number}").start_heartbeat().claim_task, tasks[number::4]))
     idle = agent_in("idle").start_heartbeat()
     assert not idle.claim_task(tasks[0])
-    monkeypatch.setattr("laila.agents.tasks._RUNNING_FOR", 3600)
+    monkeypatch.setattr("laila.agents.tasks.RUNNING_FOR", 3600)
     requests: list[str] = []
     for name in ("get", "status_bytes", "put"):
         call = getattr(PoolTable, name)
@@ -167,7 +168,7 @@ def test_one_look_at_running_tasks_takes_three_requests(
 
 @pytest.mark.parametrize("storage", ["volume", "memory"], indirect=True)
 def test_retries_wait_longer_each_time_whichever_worker_makes_them(
-    agent_in: Make, sleepers: set[str], caplog: pytest.LogCaptureFixture
+    agent_in: Make, sleepers: set[object], caplog: pytest.LogCaptureFixture
 ) -> None:
     def fail(task: str) -> None:
         calls.append(task)
@@ -240,7 +241,7 @@ def test_a_worker_waits_for_a_volume_that_has_gone(
     assert gate.calls == ["first", "second"]
 
 
-def test_a_new_worker_watches_for_one_expiry_before_it_takes_over(sleepers: set[str]) -> None:
+def test_a_new_worker_watches_for_one_expiry_before_it_takes_over(sleepers: set[object]) -> None:
     clock = ManualClock()
     with (
         MemoryPool() as pool,
