@@ -16,6 +16,8 @@ Rules
   that is idle for `ttl` seconds.
 - Either way, the server keeps a lock for `ttl` seconds after it last heard from the holder. So each hold is probed by a
   query three times per `ttl`. That keeps a pooled session busy, and tells `wait_lost` how long the holder may go on.
+- A former primary keeps its locks, but they exclude nobody on the new one. So a probe also checks the server's role,
+  and while there are waiters, who cannot ask, another session does that for them.
 - Tokens come from a row, not from a sequence: after a crash `nextval` can return a number a second time.
 
 Limit: a hold lasts as long as its connection. Without a pooler, a holder that is stopped keeps it. A holder whose
@@ -31,6 +33,7 @@ import math
 import threading
 import time
 from collections.abc import Callable
+from functools import partial
 from typing import Any, TypeVar
 
 from laila.errors import LockUnavailable
@@ -45,6 +48,7 @@ from laila.system.servers.postgres_session import (
     SLICE,
     SYNCHRONOUS_COMMIT,
     Failed,
+    NotPrimaryError,
     PostgresSession,
     PostgresSessions,
     lost_client_settings,
@@ -90,6 +94,8 @@ _HOLDER = f"""
 SELECT r.node, r.host, r.pid, r.since, r.purpose, r.token FROM laila_locks r JOIN pg_locks l ON l.pid = r.backend
 WHERE r.name = $3 AND l.mode = 'ExclusiveLock' AND {_LOCKS}
 """  # noqa: S608  # it has no values
+_HOLD = f"SELECT coalesce({_CLAIMED_BY}, ''), (SELECT token FROM laila_locks WHERE name = $1)"  # noqa: S608  # it has no values
+_HOLD_WITHOUT_TABLE = f"SELECT coalesce({_CLAIMED_BY}, ''), 0"
 _READERS = f"SELECT count(*) FROM pg_locks l WHERE l.mode = 'ShareLock' AND {_LOCKS}"  # noqa: S608  # it has no values
 
 Result = TypeVar("Result")
@@ -126,9 +132,12 @@ class PostgresService(LockService):
         self._active = ActiveRequests[Deadline]()
         self._waiters = threading.Semaphore(MAX_WAITERS)
         self.probed = ActiveRequests[PostgresHold]()
-        self.prober = LeaseRenewer(
-            self._probe_all, lambda: not self.probed.snapshot(), self.ttl / RENEWALS_PER_LEASE
-        )
+        self._waiting = ActiveRequests[PostgresSession]()
+        self._is_checking_role = False
+        self.prober = LeaseRenewer(self._probe_all, self._is_idle, self.ttl / RENEWALS_PER_LEASE)
+
+    def _is_idle(self) -> bool:
+        return not self.probed.snapshot() and not self._waiting.snapshot()
 
     @property
     def ttl(self) -> float:
@@ -137,7 +146,19 @@ class PostgresService(LockService):
     def _probe_all(self) -> float:
         for hold in self.probed.snapshot():
             hold.start_probe()
+        if self._waiting.snapshot() and not self._is_checking_role:
+            self._is_checking_role = True
+            threading.Thread(target=self._check_role, name="laila-probe", daemon=True).start()
         return self.ttl / RENEWALS_PER_LEASE
+
+    def _check_role(self) -> None:
+        try:
+            with contextlib.suppress(
+                Failed, UnsuitableServerError
+            ):  # only the effect on `is_outdated` matters
+                self.sessions.use(PostgresSession.require_primary)
+        finally:
+            self._is_checking_role = False
 
     def _prepare(self, session: PostgresSession) -> None:
         """Claim the backend of a new session; only then change its settings, which a pooler would pass on to others."""
@@ -224,8 +245,11 @@ class PostgresService(LockService):
         if deadline.expired or not self._waiters.acquire(blocking=False):
             return False
         try:
+            self._waiting.add(session)
+            self.prober.wake()
             return self._wait_for_lock(session, row, deadline, suffix)
         finally:
+            self._waiting.discard(session)
             self._waiters.release()
 
     def _wait_for_lock(self, session: PostgresSession, row: str, deadline: Deadline, suffix: str) -> bool:
@@ -237,7 +261,7 @@ class PostgresService(LockService):
             before=f"SET LOCAL lock_timeout = {milliseconds}; ",
             allowed=(LOCK_TIMED_OUT,),
             timeout=math.inf if left is None else left + self.settings.timeout,
-            stop=lambda: deadline.cancelled or self.closed,
+            stop=lambda: deadline.cancelled or self.closed or self.sessions.is_outdated(session),
         )
         self.require_open()
         if not granted and not session.broken:
@@ -359,21 +383,24 @@ class PostgresHold(Hold):
         if self._session.broken:
             return self._lease.loss or "its connection ended"
         sent = boot_time()
+        read = partial(self._session.read, timeout=timeout, stop=stop)
         try:
-            answer = self._session.execute(
-                f"SELECT {_CLAIMED_BY}, (SELECT token FROM laila_locks WHERE name = $1)",  # noqa: S608  # no values
-                self._lock.state,
-                allowed=(NO_TABLE,),
-                timeout=timeout,
-                stop=stop,
-            )
+            rows = read(_HOLD, self._lock.state, allowed=(NO_TABLE,))
+            if not rows and not self._session.broken:
+                rows = read(_HOLD_WITHOUT_TABLE)
+            if self._service.sessions.is_outdated(self._session):
+                raise NotPrimaryError("its address leads to another server")
+        except NotPrimaryError as error:
+            self._session.close()
+            self._service.sessions.leave_server_of(self._session)
+            return f"its server is no longer the primary ({error})"
         except Failed as failed:
             self._session.close()  # a server that still runs releases the lock now, not at `release`
             return f"its connection ended ({self._service.unavailable(failed)})"
         if stop():
             self._session.close()
             return "the server did not answer in time"
-        for claim, token in answer.rows:
+        for claim, token in rows:
             if claim != self._session.id:
                 return "a pooler gave its connection to another client"
             if (token or 0) > self.token:

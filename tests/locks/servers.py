@@ -37,6 +37,7 @@ from cryptography.x509.oid import NameOID
 
 from tests.support.memory_disk import memory_directory
 from tests.support.ports import free_port
+from tests.support.waiting import wait_until
 
 WAIT_TIMEOUT = 60.0
 """Seconds that a server may take to come up or to end; the machine may be busy."""
@@ -307,6 +308,21 @@ class DurablePostgresServer(PostgresServer):
     """PostgreSQL with its default `fsync`, which pools require."""
 
     fsync = "on"
+
+
+def query(server: PostgresServer, sql: str) -> list[tuple[Any, ...]]:
+    """Run a statement as the server's administrator."""
+    import psycopg
+
+    with closing(psycopg.connect(server.url, autocommit=True)) as admin:
+        cursor = admin.execute(sql)
+        return cursor.fetchall() if cursor.description else []
+
+
+def reload(server: PostgresServer, name: str, value: str) -> None:
+    query(server, f"ALTER SYSTEM SET {name} = '{value}'")
+    query(server, "SELECT pg_reload_conf()")
+    wait_until(lambda: query(server, f"SHOW {name}") == [(value,)])
 
 
 def _scram_verifier(password: str) -> str:

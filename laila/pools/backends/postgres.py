@@ -372,8 +372,7 @@ class PostgresBackend(Backend, BatchRemoving, Searchable, Served, Shared, Tagged
         return self._notifications
 
     def _notifications(self, keys: Collection[str]) -> Notifications:
-        with closing(self._sessions.connect()) as session:
-            session.find_backend()
+        with closing(self._sessions.open()) as session:
             if not session.owns_backend:
                 return  # a pooler would pass the LISTEN and the lock on to its other clients
             _configure(self.timeout, session)
@@ -385,7 +384,7 @@ class PostgresBackend(Backend, BatchRemoving, Searchable, Served, Shared, Tagged
         has_lock = False
         next_try = 0.0
         try:
-            while True:
+            while not self._sessions.is_outdated(session):  # the subscribers' reads find that out
                 if not has_lock and time.monotonic() >= next_try:
                     has_lock, has_listener = session.read(sql.take_listening_lock(self._listening_lock))[0]
                     next_try = time.monotonic() + (_LISTENER_CHECK if has_listener else _LOCK_RETRY)

@@ -13,7 +13,7 @@ from __future__ import annotations
 import functools
 from collections.abc import Iterable
 
-from laila.system.servers.postgres_session import SYNCHRONOUS_COMMIT
+from laila.system.servers.postgres_session import SERVER_STARTED, SYNCHRONOUS_COMMIT
 
 SCHEMA = """
 SELECT pg_advisory_xact_lock(7810199112030212205);
@@ -166,8 +166,8 @@ FROM suitable
 """
 
 
-IDENTITY = """
-SELECT (extract(epoch FROM pg_postmaster_start_time()) * 1000000)::bigint,
+IDENTITY = f"""
+SELECT {SERVER_STARTED},
        convert_to(current_database(), 'UTF8'),
        convert_to(coalesce(
          (SELECT relnamespace::regnamespace::text FROM pg_class WHERE oid = to_regclass('laila_records')),

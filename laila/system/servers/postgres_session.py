@@ -12,6 +12,10 @@ A backend, the server's process for a connection, does not notice a closed conne
 A proxy may send a SELECT to a standby, which lags behind and has its own locks. Every statement tells pgpool-II not to
 do that, and `read` refuses the answer of a standby behind any other proxy.
 
+After a switchover, the former primary may keep its connections, as a standby behind a pooler or with
+`default_transaction_read_only`. So every `read` checks both. A session is *outdated* once any other has found its server
+like that, or has reached another server at the same address. That is how those that only wait learn of it.
+
 A forked child never uses its parent's connections: they are kept unused, and the child opens its own.
 """
 
@@ -51,6 +55,7 @@ INSUFFICIENT_PRIVILEGE = "42501"
 _INVALID_AUTHORIZATION = "28"
 LOCK_TIMED_OUT = "55P03"
 _CANCELLED = "57014"
+_READ_ONLY = "25006"
 _IDLE_TOO_LONG = "25P03"
 _REFUSALS = ("0A", "2", "3", "4", "53", "54", "55", "P0", _CANCELLED)
 """SQLSTATEs and classes of errors that abort a transaction. A proxy's error or an I/O error may follow a commit."""
@@ -78,6 +83,8 @@ wait for a standby, or for the rest of a message."""
 _CONFIGURE = (
     "SELECT set_config(name, value, false) FROM pg_settings JOIN json_each_text($1::json) ON name = key"
 )
+SERVER_STARTED = "(extract(epoch FROM pg_postmaster_start_time()) * 1000000)::bigint"
+_ROLE = "pg_is_in_recovery(), current_setting('default_transaction_read_only') = 'on'"
 _USE_PRIMARY = "connect to the primary; behind a proxy, turn off load balancing for this user"
 TO_PRIMARY = b"/*NO LOAD BALANCE*/ "
 """pgpool-II sends a statement that starts with this comment to the primary."""
@@ -91,6 +98,13 @@ class UnconfirmedError(TimeoutError):
 
     def __init__(self) -> None:
         super().__init__("no synchronous standby has confirmed the commit")
+
+
+class NotPrimaryError(UnsuitableServerError):
+    """The server is a standby, or is read-only."""
+
+    def __init__(self, problem: str) -> None:
+        super().__init__(problem, _USE_PRIMARY, "EROFS")
 
 
 class Failed(Exception):
@@ -128,6 +142,8 @@ class Failed(Exception):
             return "start the standby, or remove it from synchronous_standby_names"
         if isinstance(self.error, TimeoutError):
             return "check that it is running, and see in pg_stat_activity what its sessions wait for"
+        if self.sqlstate == _READ_ONLY:
+            return _USE_PRIMARY
         if self.sqlstate == INSUFFICIENT_PRIVILEGE:
             return (
                 "grant this user CREATE on the schema, so that it can create laila's tables, or SELECT, INSERT, UPDATE "
@@ -194,9 +210,9 @@ def lost_client_settings(silence: float) -> dict[str, object]:
 
 
 class PostgresSession:
-    """One connection, for one thread at a time. Raises Failed, or UnsuitableServerError for a standby."""
+    """One connection, for one thread at a time. Raises Failed and NotPrimaryError."""
 
-    def __init__(self, parameters: dict[str, Any], timeout: float, client: str) -> None:
+    def __init__(self, parameters: dict[str, Any], timeout: float, client: str, *, must_write: bool) -> None:
         import psycopg
         from psycopg.adapt import PyFormat, Transformer
 
@@ -209,6 +225,9 @@ class PostgresSession:
         """A random name, with which the session can mark its backend at the server."""
         self.owns_backend = False
         """Whether no pooler is in between, so that statements stay prepared. `find_backend` sets it."""
+        self.server_started = 0
+        """When the server was started, which tells it apart from others. `find_backend` sets it."""
+        self._must_write = must_write
         self._timeout = timeout
         self._tag = f"/*laila {client} {timeout:.3f}*/ ".encode()
         self._prepared: dict[object, bytes] = {}
@@ -221,7 +240,7 @@ class PostgresSession:
             self._connection = psycopg.connect(**parameters, autocommit=True)
         except self._failures as error:
             if "session is read-only" in str(error):  # libpq's answer to `target_session_attrs`
-                raise UnsuitableServerError(str(error), _USE_PRIMARY, "EROFS") from None
+                raise NotPrimaryError(str(error)) from None
             raise Failed(error, getattr(error, "sqlstate", "") or "") from error
         self._pg = self._connection.pgconn
         self._pq = psycopg.pq
@@ -240,8 +259,13 @@ class PostgresSession:
         return self._pg.socket
 
     def find_backend(self) -> None:
-        """Ask the server whether a pooler is in between, and set `owns_backend`."""
-        self.owns_backend = self.read("SELECT pg_backend_pid()")[0][0] == self.announced_pid
+        """Ask the server who it is, and whether a pooler is in between."""
+        ((pid, self.server_started),) = self.read(f"SELECT pg_backend_pid(), {SERVER_STARTED}")
+        self.owns_backend = pid == self.announced_pid
+
+    def require_primary(self) -> None:
+        """Raise NotPrimaryError unless the server is the primary."""
+        self.read("SELECT true")
 
     def configure(self, settings: dict[str, object]) -> None:
         """Change those of the backend's settings that this server has. A pooler would pass them on to other clients."""
@@ -250,7 +274,7 @@ class PostgresSession:
     def read(self, sql: str, *values: Value, **options: Any) -> list[tuple[Any, ...]]:
         """Return the rows of a SELECT whose first column is never null. `options` are those of `execute`.
 
-        Raises UnsuitableServerError if a standby answered.
+        Raises NotPrimaryError if the answer may be stale.
         """
         return self.read_with("true", sql, *values, **options)[1]
 
@@ -259,17 +283,16 @@ class PostgresSession:
     ) -> tuple[bool, list[tuple[Any, ...]]]:
         """Return the value of an SQL condition, and the rows that `read` would return."""
         # One statement, because a proxy chooses the server for each. The join gives a row even if `sql` gives none.
-        checked = (
-            f"SELECT {condition}, * FROM pg_is_in_recovery() AS standby LEFT JOIN ({sql}) AS result ON true"  # noqa: S608 - ours
-        )
+        checked = f"SELECT * FROM (SELECT {condition}, {_ROLE}) AS server LEFT JOIN ({sql}) AS result ON true"  # noqa: S608 - ours
         rows = self.execute(checked, *values, **options).rows
-        if rows and rows[0][1]:
-            raise UnsuitableServerError(
-                "a standby answered, and its data may be stale",
-                _USE_PRIMARY,
-                "EROFS",
-            )
-        return bool(rows and rows[0][0]), [row[2:] for row in rows if row[2] is not None]
+        if not rows:
+            return False, []
+        holds, is_standby, is_read_only = rows[0][:3]
+        if is_standby:
+            raise NotPrimaryError("a standby answered, and its data may be stale")
+        if is_read_only and self._must_write:
+            raise NotPrimaryError("it is read-only, and its data may be stale")
+        return bool(holds), [row[3:] for row in rows if row[3] is not None]
 
     def execute(
         self,
@@ -469,6 +492,8 @@ class PostgresSessions:
         self._idle: list[PostgresSession] = []
         self._timed_out_at = -math.inf
         self._primary: object = None
+        self._server_started: int | None = None
+        """That of the newest session; None once its server has turned out not to be the primary."""
         self.leave_to_parent()
         forks.connected.add(self)
 
@@ -481,8 +506,8 @@ class PostgresSessions:
     def use(self, operation: Callable[[PostgresSession], Result]) -> Result:
         """Run `operation` with a session of its own, and return its result. Raises Failed.
 
-        It is retried once, on a new connection, if the old one was lost before a `commit`. It is retried up to
-        MAX_TRIES times after a serialization failure or a deadlock.
+        It is retried once, on a new connection, if the old one was lost before a `commit`, or led to a former primary.
+        It is retried up to MAX_TRIES times after a serialization failure or a deadlock.
         """
         turns = self._turns
         self._wait_for_turn()
@@ -513,12 +538,21 @@ class PostgresSessions:
                 result = operation(session)
             except Failed as failed:
                 session.close()
+                was_demoted = failed.sqlstate == _READ_ONLY
+                if was_demoted:
+                    self.leave_server_of(session)
                 if failed.sqlstate in _RETRY_SQLSTATES and ended < MAX_TRIES:
                     ended += 1
-                elif failed.lost and not failed.unknown and not lost:
+                elif (failed.lost or was_demoted) and not failed.unknown and not lost:
                     lost = True
                 else:
                     raise
+            except NotPrimaryError:
+                session.close()
+                self.leave_server_of(session)
+                if lost:
+                    raise
+                lost = True
             except BaseException:
                 session.close()
                 raise
@@ -527,16 +561,31 @@ class PostgresSessions:
                     self.release(session)
                 return result
 
+    def is_outdated(self, session: PostgresSession) -> bool:
+        """Return whether a session is known not to lead to the primary. This sends no request."""
+        return session.server_started != self._server_started
+
+    def leave_server_of(self, session: PostgresSession) -> None:
+        """Make all sessions with the server of this one outdated."""
+        if not self.is_outdated(session):
+            self._server_started = None
+        self._close_outdated()
+
+    def _close_outdated(self) -> None:
+        for session in filter(self.is_outdated, self._idle.copy()):
+            with contextlib.suppress(ValueError):  # another thread has taken it
+                self._idle.remove(session)
+                session.close()
+
     def _take(self, *, fresh: bool) -> PostgresSession:
         with contextlib.suppress(IndexError):
             while not fresh:
                 session = self._idle.pop()
-                if session.alive():
+                if session.alive() and not self.is_outdated(session):
                     return session
                 session.close()
-        session = self.connect()
+        session = self.open()
         try:
-            session.find_backend()
             overdue = session.execute(_END_OVERDUE, self._client, allowed=(INSUFFICIENT_PRIVILEGE,)).rows
             if overdue and overdue[0][0] >= MAX_CONNECTIONS:
                 raise Failed(TimeoutError(f"it has not yet ended {overdue[0][0]} statements that timed out"))
@@ -546,11 +595,26 @@ class PostgresSessions:
             raise
         return session
 
+    def open(self) -> PostgresSession:
+        """Like `connect`, but the session knows its backend and its server."""
+        session = self.connect()
+        try:
+            session.find_backend()
+        except BaseException:
+            session.close()
+            raise
+        self._server_started = session.server_started
+        self._close_outdated()
+        return session
+
     def connect(self) -> PostgresSession:
         """Return a new session that is not prepared; the caller closes it. Raises Failed."""
-        if "," in self.server.where and self._parameters["target_session_attrs"] in ("read-write", "primary"):
+        target = self._parameters["target_session_attrs"]
+        if "," in self.server.where and target in ("read-write", "primary"):
             return self._find_primary()
-        return PostgresSession(self._parameters, self._timeout, self._client)
+        return PostgresSession(
+            self._parameters, self._timeout, self._client, must_write=target == "read-write"
+        )
 
     def _find_primary(self) -> PostgresSession:
         """Return a session with the first of several hosts that can write, starting with the last one that could.
@@ -568,24 +632,23 @@ class PostgresSessions:
         for host in sorted(hosts, key=lambda host: host != self._primary):
             try:
                 with contextlib.ExitStack() as stack:
-                    session = PostgresSession(host, self._timeout, self._client)
+                    session = PostgresSession(host, self._timeout, self._client, must_write=True)
                     stack.callback(session.close)
-                    if session.read("SELECT current_setting('transaction_read_only') = 'on'")[0][0]:
-                        raise UnsuitableServerError("a server is read-only", _USE_PRIMARY, "EROFS")
+                    session.require_primary()
                     self._primary = host
                     stack.pop_all()
                     return session
-            except (Failed, UnsuitableServerError) as error:
+            except (Failed, NotPrimaryError) as error:
                 errors.append(error)
         reasons = "; ".join(map(str, errors))
-        if any(isinstance(error, UnsuitableServerError) for error in errors):
-            raise UnsuitableServerError(reasons, _USE_PRIMARY, "EROFS")
+        if any(isinstance(error, NotPrimaryError) for error in errors):
+            raise NotPrimaryError(reasons)
         raise Failed(psycopg.OperationalError(reasons))
 
     def release(self, session: PostgresSession) -> None:
         """Return a session to the pool if it is still usable, and otherwise close it."""
         session.held = False
-        if session.broken:
+        if session.broken or self.is_outdated(session):
             session.close()
         else:
             self._idle.append(session)

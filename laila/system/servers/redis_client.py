@@ -145,13 +145,17 @@ class RedisClient:
         return b"".join(answer for answer in info if isinstance(answer, bytes))
 
     def subscribe(self, channel: str, turn: float) -> Generator[bytes | None, None, None]:
-        """Yield None once subscribed, and then each message, or b"" after `turn` seconds. Raises RedisError."""
+        """Yield None once subscribed, and then each message, or b"" after `turn` seconds. Raises RedisError.
+
+        It ends when the other connections are replaced, because a subscriber cannot ask for the server's role.
+        """
+        clients = self._clients
         connection: Any = _new_client(self._url, self._timeout).connection_pool.make_connection()
         try:
             connection.send_command("SUBSCRIBE", channel)
             connection.read_response()
             yield None
-            while True:
+            while self._clients is clients:
                 yield connection.read_response()[2] if connection.can_read(turn) else b""
         finally:
             connection.disconnect()

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
-from typing import Any
 
 import psycopg
 import pytest
@@ -14,7 +13,15 @@ from laila.errors import LockTimeout, LockUnavailable, StorageError
 from laila.locks import connect, postgres_lock
 from laila.pools import PostgresPool
 from laila.pools.backends import postgres as postgres_module
-from tests.locks.servers import WAIT_TIMEOUT, DurablePostgresServer, PostgresServer, running, started
+from tests.locks.servers import (
+    WAIT_TIMEOUT,
+    DurablePostgresServer,
+    PostgresServer,
+    query,
+    reload,
+    running,
+    started,
+)
 from tests.pools.proxies import PgBouncer, Pgpool, Standby
 from tests.support.waiting import wait_until
 
@@ -26,19 +33,6 @@ ADVISORY_LOCKS = "SELECT pid FROM pg_locks WHERE locktype = 'advisory'"
 @pytest.fixture(scope="module")
 def server() -> Iterator[PostgresServer]:
     yield from running(DurablePostgresServer)
-
-
-def query(server: PostgresServer, sql: str) -> list[tuple[Any, ...]]:
-    """Run a statement as the server's administrator."""
-    with closing(psycopg.connect(server.url, autocommit=True)) as admin:
-        cursor = admin.execute(sql)
-        return cursor.fetchall() if cursor.description else []
-
-
-def reload(server: PostgresServer, name: str, value: str) -> None:
-    query(server, f"ALTER SYSTEM SET {name} = '{value}'")
-    query(server, "SELECT pg_reload_conf()")
-    wait_until(lambda: query(server, f"SHOW {name}") == [(value,)])
 
 
 # -- durability -------------------------------------------------------------------------------------------
