@@ -42,6 +42,7 @@ from laila.locks.callers import holder_record
 from laila.locks.leases import LEASED, RENEWALS_PER_LEASE, Lease, LeaseRenewer
 from laila.locks.lock_server import ActiveRequests, ServerSettings
 from laila.system.clock import boot_time
+from laila.system.servers.postgres_schemas import begin_creation, has_lock_table
 from laila.system.servers.postgres_session import (
     LOCK_TIMED_OUT,
     MAX_CONNECTIONS,
@@ -72,8 +73,7 @@ _TIMEOUTS = (
 )
 """The settings with which a server would end a hold or a wait."""
 _CREATE = """
-SELECT pg_advisory_xact_lock({lock_key});
-CREATE TABLE IF NOT EXISTS laila_locks (
+CREATE TABLE laila_locks (
   name text PRIMARY KEY, token bigint NOT NULL, node text NOT NULL, host text NOT NULL, pid bigint NOT NULL,
   since double precision NOT NULL, purpose text NOT NULL, backend integer NOT NULL)
 """
@@ -105,8 +105,8 @@ class PostgresService(LockService):
     """Locks in PostgreSQL 12 or later. Create it with `connect`, which describes the options. It connects on first use.
 
     The URL is `postgresql://user@host/database`, with any libpq options. `ttl` is the time after which the lock of a
-    holder whose machine has failed is released. The table `laila_locks` is created if it is missing, and all nodes must
-    use the same database and schema. Raises BadConfig.
+    holder whose machine has failed is released. The table `laila_locks` is created if it is missing. A database has
+    one, and a login whose search path does not lead to it is refused. Raises BadConfig.
 
     A connection pooler must be in session mode. In transaction mode, acquiring a lock raises LockUnavailable. Behind a
     pooler, holds are leases, which `capabilities` shows after the first use. See docs/operate/servers.md.
@@ -171,6 +171,7 @@ class PostgresService(LockService):
             self.capabilities = LEASED
             settings["idle_session_timeout"] = int(self.settings.ttl * 1000)
         session.configure(settings)
+        has_lock_table(session, "laila_locks")
 
     def check_pooler(self, session: PostgresSession) -> None:
         """Refuse a pooler in transaction mode before the first lock, which might never be released there.
@@ -274,24 +275,37 @@ class PostgresService(LockService):
         values = (row, *holder_record(self.node, since, purpose))
         answer = session.execute(_ISSUE_TOKEN, *values, allowed=(NO_TABLE,))
         if not answer.rows:
-            session.execute(_CREATE.format(lock_key=lock_key("laila_locks")))
+            begin_creation(session)
+            if not has_lock_table(session, "laila_locks"):
+                session.execute(_CREATE)
+            session.execute("COMMIT")
             answer = session.execute(_ISSUE_TOKEN, *values)
         return int(answer.rows[0][0])
 
     def _last_token(self, session: PostgresSession, row: str) -> int:
-        rows = session.read("SELECT token FROM laila_locks WHERE name = $1", row, allowed=(NO_TABLE,))
+        rows = _read(session, "SELECT token FROM laila_locks WHERE name = $1", row)
         return int(rows[0][0]) if rows else 0
 
     def _inspect(self, lock: Lock) -> tuple[Holder | None, str]:
         key_halves = lock_key(lock.state) >> 32 & 0xFFFFFFFF, lock_key(lock.state) & 0xFFFFFFFF
 
         def query(sql: str, *values: str | int) -> list[tuple[Any, ...]]:
-            return self.use(lambda session: session.read(sql, *values, allowed=(NO_TABLE,)))
+            return self.use(lambda session: _read(session, sql, *values))
 
         if rows := query(_HOLDER, *key_halves, lock.state):
             return Holder(*rows[0]), ""
         readers = query(_READERS, *key_halves)[0][0]
         return None, f"{readers} shared holders" if readers else ""
+
+
+def _read(session: PostgresSession, sql: str, *values: str | int) -> list[tuple[Any, ...]]:
+    """Return the rows of a query, or none if the database has no table of locks yet."""
+    try:
+        return session.read(sql, *values)
+    except Failed as failed:
+        if failed.sqlstate != NO_TABLE:
+            raise
+    return session.read(sql, *values) if has_lock_table(session, "laila_locks") else []
 
 
 def _claim_backend(session: PostgresSession, timeout: float | None = None) -> None:

@@ -58,6 +58,7 @@ from laila.pools.server_clock import ServerClock
 from laila.pools.subscriptions import ANY_KEY, FEED_TURN, Feed, Notifications
 from laila.system import buffers, forks
 from laila.system.concurrency import wait_until
+from laila.system.servers.postgres_schemas import begin_creation, has_pool_table
 from laila.system.servers.postgres_session import (
     INSUFFICIENT_PRIVILEGE,
     Failed,
@@ -94,8 +95,8 @@ Result = TypeVar("Result")
 class PostgresPool(Pool):
     """A durable pool in a PostgreSQL database. It needs `pip install 'laila-kit[postgres]'`.
 
-    It connects on first use, creates the tables `laila_records` and `laila_chunks` if they are missing, and reconnects
-    after a lost connection. Any number of processes and machines may share it, even through a connection pooler.
+    It connects on first use, and reconnects after a lost connection. The first write creates the tables `laila_records`
+    and `laila_chunks`. Any number of processes and machines may share it, even through a connection pooler.
     `put_many` and `delete_many` are one transaction each. At most ten calls use the server at once, and one that times
     out is cancelled there.
 
@@ -244,6 +245,8 @@ class PostgresBackend(Backend, BatchRemoving, Searchable, Served, Shared, Tagged
 
     def _keys(self, condition: str, *values: bytes) -> list[str]:
         source = f"FROM laila_records WHERE pool = $1 {condition}"
+        if not self._prepare(create=False):
+            return []
         if buffers.counting():
             totals = f"SELECT count(*), coalesce(sum(length(key)), 0)::bigint {source}"
             count, size = self._query("list", totals, self.name, *values)[0]
@@ -252,6 +255,8 @@ class PostgresBackend(Backend, BatchRemoving, Searchable, Served, Shared, Tagged
         return decode_keys(self, (key for (key,) in rows))
 
     def measure(self, *, sizes: bool) -> Usage:
+        if not self._prepare(create=False):
+            return Usage(0)
         totals = "SELECT count(*), coalesce(sum(size), 0)::bigint FROM laila_records WHERE pool = $1"
         return Usage(*map(int, self._query("count", totals, self.name)[0]))
 
@@ -418,7 +423,8 @@ class PostgresBackend(Backend, BatchRemoving, Searchable, Served, Shared, Tagged
         self, doing: str, ids: Sequence[bytes] | None, query: str, *values: Value
     ) -> list[tuple[Any, ...]]:
         """Return the rows of a query about these entries, or with None about any, once no failover can undo them."""
-        self._prepare()
+        if not self._prepare(create=False):
+            return []
 
         def read(session: PostgresSession) -> list[tuple[Any, ...]]:
             has_standby, rows = session.read_with(
@@ -474,7 +480,7 @@ class PostgresBackend(Backend, BatchRemoving, Searchable, Served, Shared, Tagged
     # -- transactions ------------------------------------------------------------------------------------
 
     def _query(self, doing: str, query: str, *values: Value) -> list[tuple[Any, ...]]:
-        self._prepare()
+        require_open(self)
         return self._use(doing, lambda session: session.read(query, *values))
 
     def _change_row(self, doing: str, change: str, *values: Value) -> bool:
@@ -535,17 +541,17 @@ class PostgresBackend(Backend, BatchRemoving, Searchable, Served, Shared, Tagged
             )
         return has_standby, has_listener
 
-    def _prepare(self) -> None:
-        """Create the tables, unless they exist."""
+    def _prepare(self, *, create: bool = True) -> bool:
+        """Return whether the tables exist, after creating them if `create` is true."""
         require_open(self)
         if self._prepared:
-            return
+            return True
         # The lock only saves work. Without a timeout, callers would wait for a silent server one after the other.
         is_locked = self._preparing.acquire(timeout=self.timeout)
         try:
-            if not self._prepared:
-                self._use("prepare", _create_tables)
+            if not self._prepared and self._use("prepare", partial(_find_tables, create=create)):
                 self._prepared = True
+            return self._prepared
         finally:
             if is_locked:
                 self._preparing.release()
@@ -578,9 +584,14 @@ def _configure(timeout: float, session: PostgresSession) -> None:
         session.configure({**lost_client_settings(timeout), **plans, **isolation})
 
 
-def _create_tables(session: PostgresSession) -> None:
-    if not session.read("SELECT 1::bigint WHERE to_regclass('laila_chunks') IS NOT NULL"):
-        session.execute(f"BEGIN; {sql.SCHEMA}; COMMIT")
+def _find_tables(session: PostgresSession, *, create: bool) -> bool:
+    if not has_pool_table(session, "laila_records"):
+        if not create:
+            return False
+        begin_creation(session)
+        if not has_pool_table(session, "laila_records"):  # another login may have been first
+            session.execute(sql.SCHEMA)
+        session.execute("COMMIT")
     if not session.read(
         "SELECT 1::bigint FROM pg_attribute WHERE attrelid = 'laila_records'::regclass AND attname = 'name'"
     ):
@@ -588,6 +599,7 @@ def _create_tables(session: PostgresSession) -> None:
             "its table laila_records has a format that this version of laila does not know",
             "use the version that created it, or another database",
         )
+    return True
 
 
 def _reason(failed: Failed) -> str:

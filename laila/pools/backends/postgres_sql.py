@@ -16,7 +16,6 @@ from collections.abc import Iterable
 from laila.system.servers.postgres_session import SERVER_STARTED, SYNCHRONOUS_COMMIT
 
 SCHEMA = """
-SELECT pg_advisory_xact_lock(7810199112030212205);
 CREATE TABLE IF NOT EXISTS laila_records (
     pool text NOT NULL,
     id bytea NOT NULL,       -- SHA-256 of the key

@@ -13,8 +13,8 @@ A proxy may send a SELECT to a standby, which lags behind and has its own locks.
 do that, and `read` refuses the answer of a standby behind any other proxy.
 
 After a switchover, the former primary may keep its connections, as a standby behind a pooler or with
-`default_transaction_read_only`. So every `read` checks both. A session is *outdated* once any other has found its server
-like that, or has reached another server at the same address. That is how those that only wait learn of it.
+`default_transaction_read_only`. So every `read` checks both. A session is *outdated* once any other has found its
+server like that, or has reached another server at the same address. That is how those that only wait learn of it.
 
 A forked child never uses its parent's connections: they are kept unused, and the child opens its own.
 """

@@ -167,11 +167,9 @@ def test_a_user_who_may_not_create_the_tables_is_told(
     server: PostgresServer, raw: psycopg.Connection
 ) -> None:
     raw.execute(f"CREATE ROLE weak LOGIN PASSWORD '{PASSWORD}'")
-    raw.execute(
-        "CREATE SCHEMA locked; GRANT USAGE ON SCHEMA locked TO weak; ALTER ROLE weak SET search_path = locked"
-    )
+    raw.execute("CREATE SCHEMA locked; GRANT USAGE ON SCHEMA locked TO weak")
     with (
-        PostgresPool(server.at(pool="rights").replace("//laila:", "//weak:")) as pool,
+        PostgresPool(server.at(options="-csearch_path=locked").replace("//laila:", "//weak:")) as pool,
         pytest.raises(errors.StorageError, match="grant this user CREATE"),
     ):
         pool.put("k", record())
