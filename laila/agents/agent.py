@@ -193,6 +193,7 @@ class DistributedAgent(AgentDirectory):
             example = 'DistributedAgent(id, path, locks="redis://HOST")'
             volume = VolumeGuard(files.root, file_locks=locks is None, example=example)
             volume.admit()
+            self._storage.argument = files.argument.with_locks(locks)
             files.enable_writing(
                 identity, StoreLocks(files, volume, locks, timeout=self.timeout, node=node), self._clock.now
             )

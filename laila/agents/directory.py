@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 import time
 from functools import partial
 from operator import itemgetter
@@ -262,8 +261,8 @@ class AgentDirectory(Closable):
             and (task := self._tasks.describe(task_id))["status"] == Status.FAILED
         ):
             raise DeadlineExceeded(
-                f"task {task_id!r} was given up after {task['failures'][-1]}. Fix the cause, run `laila agents --store "
-                f"{shlex.quote(self.shared_path)} --remove failed`, and start a worker"
+                f"task {task_id!r} was given up after {task['failures'][-1]}. Fix the cause, "
+                f"{self._how_to_remove_failed()}, and start a worker"
             )
         return wait, 0.0
 
@@ -283,6 +282,11 @@ class AgentDirectory(Closable):
         except ArtifactError:  # workers run a task with an unusable result again
             return None
 
+    def _how_to_remove_failed(self) -> str:
+        if self._storage.argument is None:
+            return 'call an agent\'s remove_tasks("failed")'
+        return f"run {self._storage.argument.command('agents', '--remove', 'failed')}"
+
 
 def _open_storage(
     shared_path: Storage, trust: TrustSet, secret: Secret | None, clock: Clock, *, create: bool
@@ -292,4 +296,6 @@ def _open_storage(
     from laila.agents.on_pool import PoolStorage  # agents on a directory need no pools
 
     secret = cluster_keyring(secret)
-    return PoolStorage(open_table(shared_path, secret), trust, clock, table_opener(shared_path, secret))
+    return PoolStorage(
+        open_table(shared_path, secret, create=create), trust, clock, table_opener(shared_path, secret)
+    )

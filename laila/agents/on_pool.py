@@ -62,7 +62,10 @@ class PoolStorage(AgentStorage):
     ) -> None:
         self._table = table
         self.location = table.location
-        self.signatures = Signatures(trust.with_certificate_source(partial(rows.certificates, table)))
+        self.argument = table.argument
+        self.signatures = Signatures(
+            trust.with_certificate_source(partial(rows.certificates, table), table.argument)
+        )
         self.clock = AgentClock(table.clock.recent if clock is SYSTEM else clock.now, clock)
         self.beats = _HeartbeatRows(table, self.clock, "beats")
         self.leases = _HeartbeatRows(table, self.clock, _LEASES, opener)

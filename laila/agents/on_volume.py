@@ -28,6 +28,7 @@ class VolumeStorage(AgentStorage):
     def __init__(self, files: AgentFiles, clock: Clock) -> None:
         self.files = files
         self.location = str(files.root)
+        self.argument = files.argument
         self.signatures = files.signatures
         self.clock = VolumeClock(files.clock, clock, one_clock=files.mount.one_kernel, root=files.root)
         self.beats = _HeartbeatFiles(files, self.clock, files.agents, BEAT_SUFFIX)

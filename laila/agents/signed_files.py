@@ -98,7 +98,9 @@ class AgentFiles(StoreDirectory):
             self.quarantine_dir = self.root / ".laila" / "set-aside"
             refuse_links(self.agents, self.clock, self.pending, self.new)
             refuse_links(self.results, self.logs, self.leases, self.quarantine_dir)
-        self.signatures = Signatures(trust.with_certificate_source(CertificateFile(self.root).read))
+        self.signatures = Signatures(
+            trust.with_certificate_source(CertificateFile(self.root).read, self.argument)
+        )
 
     def enable_writing(self, signer: Signer, locking: StoreLocks, now: Callable[[], int]) -> None:
         """Allow the methods that write. `now` returns milliseconds by the volume's clock."""

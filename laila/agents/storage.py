@@ -13,6 +13,7 @@ from laila.agents.liveness import AgentClock, Heartbeat
 from laila.agents.signatures import Signatures
 from laila.agents.task_logs import Record, TaskLogs, Wait
 from laila.errors import ArtifactError
+from laila.system.display.store_argument import StoreArgument
 
 
 class Heartbeats(Protocol):
@@ -44,6 +45,7 @@ class RegistrationChange(Protocol):
 
 
 class AgentStorage(Protocol):
+    argument: StoreArgument | None
     location: str
     signatures: Signatures
     clock: AgentClock

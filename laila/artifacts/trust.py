@@ -24,6 +24,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 
 from laila.artifacts.signing import CERTIFICATE_SCHEME, Signer, default_identity, verify_signature
 from laila.errors import BadValue
+from laila.system.display.store_argument import StoreArgument
 from laila.system.forks import unlocked_in_child
 from laila.system.identity import Identity, node_id
 from laila.system.keyring import Role, Secret, cluster_keyring, keyring_of
@@ -169,6 +170,7 @@ class TrustSet:
         self._keyring = keyring_of(given[0], also_accept) if given else None
         self._learned = KeyCertificates()
         self._source: Callable[[], Iterable[CertifiedKey]] | None = None
+        self._store = StoreArgument("STORE")
         self._issued = functools.lru_cache(maxsize=4096)(_issued)
 
     @property
@@ -226,7 +228,7 @@ class TrustSet:
             return (
                 "its signer and this program use different secrets: give both the same one; while a cluster rotates "
                 "its secret, name the file of the old one in LAILA_ALSO_ACCEPT. If the secret has been replaced, "
-                "repair the store with `laila secret renew --store STORE --also-accept OLD_SECRET_FILE`"
+                f"repair the store with {self._store.command('secret renew', '--also-accept', 'OLD_SECRET_FILE')}"
             )
         return (
             f"its signer belongs to a cluster, and this program does not have its secret{self._missing_file_hint()}: "
@@ -248,10 +250,13 @@ class TrustSet:
         duplicate._keys = self._keys | {raw_key(key) for key in keys}
         return duplicate
 
-    def with_certificate_source(self, source: Callable[[], Iterable[CertifiedKey]]) -> TrustSet:
-        """A copy that calls `source` for renewed certificates before it rejects a key."""
+    def with_certificate_source(
+        self, source: Callable[[], Iterable[CertifiedKey]], store: StoreArgument | None = None
+    ) -> TrustSet:
+        """A copy that calls `source` for the renewed certificates of `store` before it rejects a key."""
         duplicate = copy.copy(self)
         duplicate._source = source
+        duplicate._store = store or self._store
         return duplicate
 
     def certifies(self, public_key: bytes, certificate: bytes) -> bool:

@@ -17,15 +17,21 @@ class Site(ABC):
     """The artifacts, tasks and entries in one place. All methods raise the errors of the storage.
 
     Attributes:
-        id: Hex digits that change when the site is lost and created again.
+        id: Hex digits that change when the site is lost and created again, and that differ for a copy of it.
+        location: How messages refer to the site.
         keys: The default keys of this process. Another trust set would switch off `require_readable`.
         pool: Where the entries are, unless the site has none, or they cannot be reached.
     """
 
     id: str
+    location: str
     keys: StoreKeys
     logs: TaskLogs
     pool: Pool | None = None
+
+    @abstractmethod
+    def exists(self) -> bool:
+        """Return whether any program has used the site. If not, its address is probably mistyped."""
 
     @abstractmethod
     def export(self, dump: Dump) -> None:

@@ -15,7 +15,7 @@ from laila.backup.site import Site
 from laila.errors import BadConfig, Corrupt
 from laila.pools.base import Pool
 from laila.pools.table import ARTIFACTS, StoredRow, Table
-from laila.replication.addresses import is_application_name, is_node
+from laila.replication.addresses import is_application_name, is_node, joined_address
 from laila.replication.admin import revision_floor
 from laila.replication.client import Batch, Value
 from laila.replication.commands import FILE
@@ -47,7 +47,8 @@ class TableSite(Site):
         self, table: Table, pool: Pool | None, trust: TrustSet, secret: Keyring | None, entries_at: str = ""
     ) -> None:
         self._entries_at = entries_at
-        self.id = table.info().id or hashlib.sha256(table.location.encode()).hexdigest()
+        self.location = table.location
+        self.id = hashlib.sha256(f"{table.location} {table.stored_info().id}".encode()).hexdigest()
         if pool is None:  # with `--keep`, backups without the entries must not displace those that have them
             self.id = hashlib.sha256(self.id.encode()).hexdigest()
         self.keys = rows.store_keys(table, None, None, secret)
@@ -57,6 +58,9 @@ class TableSite(Site):
         self._trust = trust
         self._secret = secret
         self._store = TableStore(table, rows.store_keys(table, None, trust, secret), _TIMEOUT)
+
+    def exists(self) -> bool:
+        return self._table.has_store() or (self.pool is not None and self.pool.count() > 0)
 
     def export(self, dump: Dump) -> None:
         dump.trust.learn(rows.certificates(self._table))
@@ -126,7 +130,9 @@ class ReplicaSite(TableSite):
 
     def __init__(self, pool: ReplicatedPool, trust: TrustSet, secret: Keyring | None) -> None:
         self._client = pool.backend.client
-        super().__init__(ReplicaTable(lambda: self._client, rows.allocate), pool, trust, secret)
+        table = ReplicaTable(lambda: self._client, rows.allocate)
+        table.location = joined_address(sorted(self._client.transport.listed))
+        super().__init__(table, pool, trust, secret)
         directories = [Path(address) for address in self._client.transport.listed if not is_node(address)]
         adopt_files(self._client, directories, self._store.keys)
 

@@ -29,6 +29,7 @@ from laila.stores.shared.store_directory import (
     METADATA_DIR,
     SUFFIX,
     PlainFileList,
+    has_store,
     names_in,
 )
 from laila.stores.shared.store_locks import StoreLocks, WriterHold
@@ -60,7 +61,10 @@ class VolumeSite(Site, Closable):
         self._other_stores = self._stores_below()
         self._certificates = CertificateFile(files.root)
         self.id = self._stored_id()
-        self.keys = StoreKeys(None, None, secret, self._certificates.read, partial(some_signers, files))
+        self.location = str(files.root)
+        self.keys = StoreKeys(
+            None, None, secret, self._certificates.read, partial(some_signers, files), files.argument
+        )
         storage = VolumeStorage(files, SYSTEM)
         self.logs = storage.logs
         volume = VolumeGuard(files.root, file_locks=locks is None, example="--locks redis://HOST")
@@ -73,6 +77,9 @@ class VolumeSite(Site, Closable):
         self._applications.close()
         self._locks.close()
         self._store.close()
+
+    def exists(self) -> bool:
+        return has_store(self._files.root)
 
     def application(self, name: str) -> Site:
         """Return the site in `applications/NAME`. On a volume, applications are separated by their directories."""

@@ -18,7 +18,7 @@ from laila.agents.directory import AgentDirectory
 from laila.artifacts import TrustSet
 from laila.cli.command import command, option, trust_options
 from laila.cli.output import print_result, trust_set, when
-from laila.cli.storages import named_store, open_storage, store_option
+from laila.cli.storages import named_store, open_storage, require_store, store_option
 from laila.errors import BadConfig, NotFound
 from laila.system.display.formatting import plain, span, table
 
@@ -27,7 +27,7 @@ Trusted signers are the keys given with --trust and those certified under the se
 Without either option, the key of this node or user and the secret in LAILA_SECRET_FILE are used.
 Files from other signers are listed as untrusted, and their content is never printed.
 
-exit codes: 0 success; 1 no such directory, or no trusted result; 2 invalid arguments."""
+exit codes: 0 success; 1 no such store, or no trusted result; 2 invalid arguments."""
 _COMMON = (store_option(), *trust_options())
 _REMOVABLE = {"finished": "tasks", "failed": "tasks", "expired": "agents"}
 _SECONDS = {"": 1, "s": 1, "m": 60, "h": 3600, "d": 86_400}
@@ -45,11 +45,11 @@ def _keys(arguments: argparse.Namespace) -> dict[str, Any]:
 
 @contextlib.contextmanager
 def _directory(arguments: argparse.Namespace) -> Iterator[AgentDirectory]:
-    with (
-        open_storage(named_store(arguments)) as storage,
-        AgentDirectory(storage, **_keys(arguments)) as directory,
-    ):
-        yield directory
+    with open_storage(named_store(arguments)) as storage:
+        keys = _keys(arguments)
+        require_store(storage, keys["secret"])
+        with AgentDirectory(storage, **keys) as directory:
+            yield directory
 
 
 @command(

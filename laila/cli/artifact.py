@@ -16,6 +16,7 @@ from laila.cli.output import print_result, trust_set, when
 from laila.errors import ArtifactError, NotFound, StorageError
 from laila.stores.shared.certificate_file import CertificateFile
 from laila.system.display.formatting import plain, quantity, size, table
+from laila.system.display.store_argument import StoreArgument
 
 _ABOUT = """\
 Inspect a MAIF 2.1 artifact. By default, a file passes if it is intact and its signature matches the
@@ -40,7 +41,10 @@ def _action(name: str, text: str, view: Callable[[Artifact, bool, str], View]) -
 def _run(view: Callable[[Artifact, bool, str], View], arguments: argparse.Namespace) -> int:
     trust = trust_set(arguments)
     if trust is not None:
-        trust = trust.with_certificate_source(CertificateFile(Path(arguments.file).parent).read)
+        store = Path(arguments.file).parent
+        trust = trust.with_certificate_source(
+            CertificateFile(store).read, StoreArgument(str(store.absolute()))
+        )
     try:
         artifact = load_maif(arguments.file)
         findings = artifact.check(trust)

@@ -34,7 +34,16 @@ from laila.cli.command import command, group, option, timeout_option, trust_opti
 from laila.cli.identity import IDENTITY_OPTION, command_policy
 from laila.cli.output import ProgressBar, print_result, when
 from laila.cli.replicas import credentials, open_replicas
-from laila.cli.storages import STORAGE_HELP, named_store, named_stores, names_pool, open_storage, store_option
+from laila.cli.storages import (
+    STORAGE_HELP,
+    named_store,
+    named_stores,
+    names_pool,
+    no_store,
+    open_storage,
+    require_store,
+    store_option,
+)
 from laila.errors import AlreadyPublished, BadConfig, BadValue, ConditionFailed, Corrupt, LailaError, NotFound
 from laila.pools.base import Pool
 from laila.replication.addresses import DEFAULT_POOL, NodesAddress, is_node
@@ -112,8 +121,10 @@ def _open_site(arguments: argparse.Namespace, *, restoring: bool = False) -> Ite
         opening = _open_nodes
     else:
         opening = _open_directory_or_pool
-    with opening(arguments, restoring=restoring) as opened:
-        yield opened
+    with opening(arguments, restoring=restoring) as (site, trust):
+        if not restoring and not site.exists():
+            raise no_store(site.location)
+        yield site, trust
 
 
 def _names_replica_directories(store: str) -> bool:
@@ -151,7 +162,10 @@ def _open_nodes(arguments: argparse.Namespace, *, restoring: bool) -> Iterator[t
     entries_at = (
         str(replace(whole, name=pool.replica)) if pool.replica else f"{pool.kind}:PLACE, as in LAILA_POOLS"
     )
-    with command_policy(arguments) as policy, open_table(str(whole), secret, policy) as table:
+    with (
+        command_policy(arguments) as policy,
+        open_table(str(whole), secret, policy, create=restoring) as table,
+    ):
         site: Site = TableSite(table, None, trust, secret, entries_at)
         if address.application:
             site = site.application(address.application)
@@ -169,7 +183,10 @@ def _open_directory_or_pool(
                 yield site, trust
         else:
             assert isinstance(storage, Pool)
-            with open_table(storage) as table:
+            # A pool of entries has no id. With its address alone, --keep would take a lost pool and its successor
+            # for the same one.
+            needs_id = restoring or (bool(arguments.keep) and storage.count() > 0)
+            with open_table(storage, create=needs_id) as table:
                 yield TableSite(table, storage, trust, secret), trust
 
 
@@ -435,8 +452,11 @@ def restored(arguments: argparse.Namespace) -> None:
     places = [named] if volume is None else list(map(str, _shared_stores(volume, errors)))
     for place in places:
         try:
-            with open_storage(place) as storage, SharedArtifactStore(storage, locks=arguments.locks) as store:
-                store.restored()
+            with open_storage(place) as storage:
+                if volume is None:
+                    require_store(storage)
+                with SharedArtifactStore(storage, locks=arguments.locks) as store:
+                    store.restored()
         except LailaError as error:
             errors.append(error)
         else:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import os
+import shlex
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -46,6 +47,6 @@ def command_policy(arguments: argparse.Namespace) -> Policy:
     directory = arguments.identity_dir or os.environ.get("LAILA_IDENTITY_DIR") or None
     if directory and not os.access(Path(directory, KEY_FILE), os.R_OK):  # no rule would know a new key
         raise BadConfig(
-            f"{directory} has no key that this user can read; create one with `laila id {directory}`"
+            f"{directory} has no key that this user can read; create one with `laila id {shlex.quote(str(directory))}`"
         )
     return Policy(name=f"laila-cli-{os.getpid()}", identity_dir=directory)

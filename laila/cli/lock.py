@@ -15,7 +15,7 @@ from pathlib import Path
 from laila.cli.command import UsageError, command, option
 from laila.cli.output import print_result
 from laila.errors import BadConfig, BadName, BadValue, LailaError, LockLost, LockTimeout
-from laila.locks import Lock, LockService, connect
+from laila.locks import Lock, LockService, connect, lock_directory
 from laila.locks.exclusive_run.guard import NOT_EXECUTABLE, NOT_FOUND
 from laila.locks.exclusive_run.wrapper import Wrapper
 
@@ -111,6 +111,9 @@ def _connect(arguments: argparse.Namespace) -> LockService:
             "name the lock service with --locks or LAILA_LOCKS: a directory, or an address such as "
             "laila://node1:7400,node2:7400,node3:7400/cluster"
         )
+    directory = lock_directory(address)
+    if arguments.show and directory is not None and not Path(directory).is_dir():
+        raise BadConfig(f"there is no directory {directory}; name the one that the holders use")
     return connect(address)
 
 

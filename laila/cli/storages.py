@@ -11,9 +11,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from laila.cli.command import Option, option
-from laila.errors import BadConfig
+from laila.errors import BadConfig, NotFound
 
 if TYPE_CHECKING:
+    from laila.pools.base import Pool
+    from laila.system.keyring import Secret
     from laila.tables.opening import Storage
 
 STORE_ENV = "LAILA_STORE"
@@ -21,6 +23,8 @@ STORAGE_HELP = (
     "a shared directory, postgresql://…, s3://…, laila://HOST:PORT,…/POOL[/APPLICATION], or KIND:PLACE as in "
     "LAILA_POOLS, such as postgres:URL_FILE"
 )
+_REDIS_SCHEMES = ("redis", "rediss", "unix")
+_LOCAL_KINDS = ("filesystem", "sqlite")
 
 
 def store_option(text: str = STORAGE_HELP) -> Option:
@@ -57,19 +61,59 @@ def open_storage(text: str, *, create: bool = False) -> Iterator[Storage]:
     if not names_pool(text) or text.startswith("laila://"):
         yield text
         return
+    with _open_pool(text, create=create) as pool:
+        yield pool
+
+
+def require_store(storage: Storage, secret: Secret | None = None) -> None:
+    """Raise NotFound unless a program has used this storage. It changes nothing there."""
+    from laila.stores.shared.store_directory import has_store
+    from laila.system.keyring import cluster_keyring
+    from laila.tables.opening import directory_of, open_table
+
+    if (path := directory_of(storage)) is not None:
+        if not has_store(path):
+            raise no_store(str(path))
+        return
+    with open_table(storage, cluster_keyring(secret), create=False) as table:
+        if not table.has_store():
+            raise no_store(table.location)
+
+
+def no_store(location: str) -> NotFound:
+    return NotFound(f"there is no store at {location}; name the one that your programs use")
+
+
+def _open_pool(text: str, *, create: bool) -> Pool:
     from laila.node import pools  # `laila secret new` must start quickly
     from laila.tables.opening import open_pool
 
     kind, _, place = text.partition(":")
-    if place.startswith("//") and kind != "redis":
-        pool = open_pool(text)
+    if place.startswith("//") and kind in _REDIS_SCHEMES:
+        config = pools.PoolConfig("store", "redis", url=text)
+    elif place.startswith("//"):
+        return open_pool(text)
+    elif kind in _LOCAL_KINDS and "," in place and Path(place).exists():  # LAILA_POOLS would split it
+        config = pools.PoolConfig("store", kind, Path(place))
     else:
         is_mistyped_address = kind in pools.SERVED_KINDS and "@" in place and "://" not in text
-        if is_mistyped_address or kind not in ("filesystem", "sqlite", *pools.SERVED_KINDS) or "," in place:
+        if is_mistyped_address or kind not in (*_LOCAL_KINDS, *pools.SERVED_KINDS) or "," in place:
             raise BadConfig(f"this is not one persistent pool; specify {STORAGE_HELP}")
         (config,) = pools.pools(f"store={text}", Path())
-        if config.path and not (create or config.path.exists()):
-            raise BadConfig(f"there is no pool at {config.path}; check the path")
-        pool = pools.open_pool(config)
-    with pool:
-        yield pool
+    if config.path and not create and _is_blank(config.path):  # opening it would make it a pool
+        raise no_store(text)
+    if config.kind == "redis" and config.url and (password := os.environ.get("REDISCLI_AUTH")):
+        from laila.pools import RedisPool
+        from laila.system.servers.server_address import with_options
+
+        return RedisPool(with_options(config.url, {"password": password}))
+    return pools.open_pool(config)
+
+
+def _is_blank(path: Path) -> bool:
+    from laila.system.files.durable_files import reported
+
+    with reported(f"read {path}"):
+        if path.is_dir():
+            return not any(path.iterdir())
+        return not path.exists() or path.stat().st_size == 0

@@ -51,10 +51,7 @@ def connect(url: str, **options: Any) -> LockService:
         LockUnavailable: The directory's volume is not mounted. Servers are not contacted until first use.
         UnsafeVolume: Locks on the directory's volume are known not to exclude other nodes.
     """
-    scheme, colon, _ = url.partition(":")
-    if not colon or "/" in scheme:
-        scheme = "flock"
-        url = f"flock:{url}"
+    scheme = url.partition(":")[0] if lock_directory(url) is None else "flock"
     if scheme not in _SCHEMES:
         known = ", ".join(f"{s}:" for s in _SCHEMES)
         raise BadConfig(
@@ -69,6 +66,14 @@ def connect(url: str, **options: Any) -> LockService:
         raise BadConfig(
             f"the {scheme} lock service cannot be opened with {sorted(options)}: {error}"
         ) from error
+
+
+def lock_directory(url: str) -> str | None:
+    """Return the directory that the address of a lock service names, or None for a server."""
+    scheme, colon, _ = url.partition(":")
+    if not colon or "/" in scheme or scheme == "flock":
+        return url.removeprefix("flock:")
+    return None
 
 
 _SCHEMES = {

@@ -7,12 +7,10 @@ user of the machine may see arguments, environment variables and printed output.
 from __future__ import annotations
 
 import logging
-import re
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
-from urllib.parse import urlsplit
 
 from laila.errors import BadConfig
 from laila.node.settings import (
@@ -31,7 +29,7 @@ from laila.node.settings import (
 from laila.peering.limits import memory
 from laila.pools.pool_registry import ALPHA
 from laila.system.secret import exposure, read_text
-from laila.system.servers.server_address import quoted
+from laila.system.servers.server_address import has_password
 
 if TYPE_CHECKING:
     from laila.pools.base import Pool
@@ -47,7 +45,6 @@ _EXAMPLES = {
     "postgres": "postgresql://user@host/database?pool=NAME",
     "s3": "s3://bucket/prefix?endpoint=https://s3.example.org&pool=NAME",
 }
-_SECRET_OPTION = re.compile(r"[?&](ssl_?)?password=", re.IGNORECASE)
 
 
 @dataclass(frozen=True, slots=True)
@@ -115,7 +112,7 @@ class PoolConfig:
             )
         if self.url is not None and "://" not in self.url:
             return f"has an invalid url; expected one like {example}"
-        if self.url is not None and _holds_secret(self.url):
+        if self.url is not None and has_password(self.url):
             return (
                 "has a url that holds a password, which other users could read; put the address in a file "
                 "that only the node can read, and set url_file"
@@ -190,15 +187,6 @@ def _table(text: str) -> dict[str, str]:
     elif place:
         table["url_file" if kind in SERVED_KINDS else "path"] = place
     return table
-
-
-def _holds_secret(url: str) -> bool:
-    try:
-        # Debian 12's urlsplit (3.11.2-6+deb12u6) refuses brackets after a host name, as in `one,[::1]`.
-        plain = re.sub(r"[\[\]]", "_", quoted(url))
-        return bool(urlsplit(plain).password) or bool(_SECRET_OPTION.search(url))
-    except ValueError:
-        return True  # it may hold one
 
 
 def default_max_bytes(configs: Sequence[PoolConfig]) -> int:

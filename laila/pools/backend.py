@@ -30,6 +30,7 @@ from laila.pools.subscriptions import Feed, Subscription, Wake
 from laila.system.clock import SYSTEM
 
 if TYPE_CHECKING:
+    from laila.system.display.store_argument import StoreArgument
     from laila.system.spool import Spool
 
 T = TypeVar("T")
@@ -133,7 +134,9 @@ class Backend(ABC):
     """
 
     where = ""
-    """The place of the records, such as a path; empty when they are in memory."""
+    """The place of the records: a path, or an address without its login. It is empty when they are in memory."""
+    argument: StoreArgument | None = None
+    """How a command reaches the records, if one can."""
     owner = "a pool"
     """How messages refer to the backend's pool, which sets this."""
     closed = False

@@ -78,6 +78,8 @@ class _QueueStorage(Protocol):
 
     def info(self) -> Any: ...
 
+    def stored_info(self) -> Any: ...
+
     def time_bounds(self) -> tuple[float, float]: ...
 
     def get(self, keys: Sequence[str]) -> Sequence[Any]: ...
@@ -330,6 +332,8 @@ class LockQueues:
         raise Busy(f"others keep changing {lock.key} in {self._table.location}; try again")
 
     def _write(self, lock: _Lock, queue: LockQueue, now: _Moment) -> bool:
+        if not self.table_id:
+            self.table_id = self._table.info().id
         version = None
         if queue == LockQueue() and lock.version is not None:
             if not self._table.delete(lock.key, lock.version):
@@ -367,7 +371,7 @@ class LockQueues:
     def _now(self) -> _Moment:
         """Return the time. Raises the errors of the table, which is asked every few seconds."""
         if boot_time() >= self._reading_ends:
-            self.table_id = self._table.info().id
+            self.table_id = self._table.stored_info().id
             asked_at = boot_time()
             earliest, latest = self._table.time_bounds()
             answered_at = boot_time()

@@ -48,6 +48,7 @@ from laila.pools.server_clock import ServerClock
 from laila.pools.subscriptions import IDLE_FACTOR, Subscription, Wake
 from laila.system.buffers import readonly_view
 from laila.system.closable import Closable
+from laila.system.display.store_argument import StoreArgument
 
 T = TypeVar("T")
 
@@ -58,6 +59,7 @@ ARTIFACTS = "artifacts"
 APPLICATION_SEPARATOR = "@"
 """Follows the space in the keys of an application: `tasks@shop/image-1` (tables/application_table.py)."""
 FORMAT = b"table 1"
+_CONTENT = (ARTIFACTS, "agents", "tasks", "removed")
 _IDENTITY = "table/identity"
 _PREFIX = "laila-"
 _HASHED = "#"
@@ -93,7 +95,7 @@ class TableInfo(NamedTuple):
     """The constant facts about a table.
 
     Attributes:
-        id: The same for all its users, whichever address they have. Empty if it is new and cannot be written.
+        id: The same for all its users, whichever address they have. Empty until one of them could write it.
         detects_rollback: Whether the storage notices by itself that an older state was put back.
         resolution: The seconds by which its clock may lag.
     """
@@ -110,11 +112,25 @@ class Table(Closable):
     """
 
     location: str
-    """How messages refer to the table, without any password."""
+    """The whole address, without a login. A copy of a table has the same id, but another location."""
+    argument: StoreArgument | None = None
+    """How a command reaches the table, if one can."""
 
     @abstractmethod
     def info(self) -> TableInfo:
-        """Describe the table. Raises BadConfig if it has an unknown format."""
+        """Describe the table, and give a new one its id. Raises BadConfig if it has an unknown format."""
+
+    def stored_info(self) -> TableInfo:
+        """Describe the table without changing it, so a new one has no id. Raises like `info`."""
+        return self.info()
+
+    def has_store(self) -> bool:
+        """Return whether any program has used the table. This changes nothing."""
+        return bool(self.stored_info().id) or self.has_content()
+
+    def has_content(self) -> bool:
+        """Return whether there are rows of artifacts, agents or tasks."""
+        return any(self.names(space, 1) or self.applications(space) for space in _CONTENT)
 
     @abstractmethod
     def time(self) -> float:
@@ -319,19 +335,23 @@ class PoolTable(DirectTable):
 
     def __init__(self, backend: Backend, changes: Changes, location: str) -> None:
         super().__init__(location)
+        self.argument = backend.argument
         self._changes = changes
         self._backend = backend
         self._tagged = with_tags(backend)
 
     def info(self) -> TableInfo:
+        if (info := self.stored_info()).id:
+            return info
+        try:
+            self.put(_IDENTITY, None, os.urandom(16), FORMAT)
+        except StorageError as error:
+            if error.reason not in ("EACCES", "EROFS"):
+                raise
+        return self.stored_info()
+
+    def stored_info(self) -> TableInfo:
         (row,) = self.get([_IDENTITY])
-        if row is None:
-            try:
-                self.put(_IDENTITY, None, os.urandom(16), FORMAT)
-            except StorageError as error:
-                if error.reason not in ("EACCES", "EROFS"):
-                    raise
-            (row,) = self.get([_IDENTITY])
         if row is not None and row.summary != FORMAT:
             raise BadConfig(
                 f"the artifacts and tasks in {self.location} have a format that this version of laila does not know; "

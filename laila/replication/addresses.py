@@ -20,6 +20,7 @@ from pathlib import Path
 from urllib.parse import quote, unquote
 
 from laila.errors import BadConfig
+from laila.system.display.store_argument import StoreArgument
 from laila.system.files.home import expanded
 from laila.system.host_port import split_address
 
@@ -94,6 +95,17 @@ def _joined(addresses: str, default_name: str) -> NodesAddress:
         for text in addresses.replace(" ", "").rstrip(",").split(f",{SCHEME}")
     ]
     return replace(parsed[0], nodes=tuple(node for address in parsed for node in address.nodes))
+
+
+def joined_address(replicas: Sequence[str]) -> str:
+    """Return the addresses of replicas as one value of `--store`."""
+    text = ",".join(replicas)
+    return str(_joined(text, DEFAULT_STORE)) if is_node(text) else text
+
+
+def replicas_command(replicas: Sequence[str], action: str, *arguments: str) -> str:
+    """Return `laila replicas ACTION` for these replicas, as a message advises it."""
+    return StoreArgument(joined_address(replicas)).command(f"replicas {action}", *arguments)
 
 
 def is_application_name(text: str) -> bool:

@@ -38,7 +38,7 @@ from laila.errors import (
     UnsafeVolume,
 )
 from laila.replication import timeouts
-from laila.replication.addresses import is_node
+from laila.replication.addresses import is_node, replicas_command
 from laila.replication.member.host import Reply, outcome_of
 from laila.replication.member.member import Member
 from laila.replication.member.replica import Replica
@@ -386,8 +386,8 @@ class LocalTransport:
             problems = self.problems()
             details = "; ".join(f"{where}: {problem}" for where, problem in problems.items())
             raise QuorumLost(
-                f"no majority of the replicas is usable ({details}); put their disks back, or else run `laila replicas "
-                "recover`",
+                f"no majority of the replicas is usable ({details}); put their disks back, or else run "
+                f"{replicas_command(self.listed, 'recover')}",
                 reasons=problems,
             )
         leader = self._replicas[address].member
@@ -512,9 +512,10 @@ class LocalTransport:
         if outsiders := [
             address for address in self.listed if address in members and members[address].raft.id not in ids
         ]:
+            others = [address for address in self.listed if address not in outsiders] or self.listed
             warnings.warn(
-                f"{', '.join(outsiders)} is not a member of the store, and gets no data; add it with `laila replicas "
-                "members add`, or remove it from the list",
+                f"{', '.join(outsiders)} is not a member of the store, and gets no data; add it with "
+                f"{replicas_command(others, 'members add', outsiders[0])}, or remove it from the list",
                 stacklevel=4,
             )
 

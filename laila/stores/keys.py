@@ -11,6 +11,7 @@ from laila.errors import Denied, UntrustedSigner
 from laila.system.keyring import Secret, cluster_keyring
 
 if TYPE_CHECKING:
+    from laila.system.display.store_argument import StoreArgument
     from laila.system.identity import Identity
 
 SAMPLE = 16
@@ -30,11 +31,14 @@ class StoreKeys:
         secret: Secret | None,
         renewed: Callable[[], Iterable[CertifiedKey]],
         signers: Callable[[], Iterable[tuple[bytes, bytes | None]]],
+        store: StoreArgument | None,
     ) -> None:
         identity = identity or default_identity()
         self.secret = cluster_keyring(secret)
         self.signer = Signer.of(identity, self.secret)
-        self.trust = (trust or TrustSet.default(identity, self.secret)).with_certificate_source(renewed)
+        self.trust = (trust or TrustSet.default(identity, self.secret)).with_certificate_source(
+            renewed, store
+        )
         self._has_default_trust = trust is None
         self._signers = signers
         self._is_member = False

@@ -27,6 +27,7 @@ from pathlib import Path
 
 from laila.artifacts import Artifact, create_maif
 from laila.errors import RolledBack, StorageError
+from laila.system.display.store_argument import StoreArgument
 from laila.system.files.durable_files import reported, storage_error
 from laila.system.forks import unlocked_in_child
 from laila.system.macos import IS_MACOS
@@ -60,6 +61,7 @@ class RollbackGuard:
         directory: Where the versions are recorded.
         prepare: Creates the parent of `directory` again after it has vanished.
         existing: Returns the names that the store has now. Of the others, only the latest `MAX_REMOVED` are kept.
+        store: How a command reaches the store, if one can.
     """
 
     def __init__(
@@ -67,8 +69,11 @@ class RollbackGuard:
         directory: Path,
         prepare: Callable[[], object] = lambda: None,
         existing: Callable[[], Iterable[str]] | None = None,
+        store: StoreArgument | None = None,
     ) -> None:
         self.directory = directory
+        remedy = "the store's restored()" if store is None else store.command("backup restored")
+        self._restore_advice = f"after a backup was restored, {remedy} tells all readers"
         self._prepare = prepare
         self._existing = existing
         self._highest: dict[str, HighWaterMark] = {}
@@ -95,9 +100,11 @@ class RollbackGuard:
         apply_restore: Callable[[], None],
     ) -> None:
         """Raise RolledBack for a version below `floor`, unless `apply_restore` finds that a backup was restored."""
-        if rollback_error(name, floor, mark, location) is not None:
+        if rollback_error(name, floor, mark, location, self._restore_advice) is not None:
             apply_restore()
-            if (error := rollback_error(name, self.highest(name), mark, location)) is not None:
+            if (
+                error := rollback_error(name, self.highest(name), mark, location, self._restore_advice)
+            ) is not None:
                 raise error
 
     def record(self, name: str, mark: HighWaterMark) -> None:
@@ -121,7 +128,7 @@ class RollbackGuard:
             None,
         )
         if other is not None:
-            raise fork_error(name, other, mark)
+            raise fork_error(name, other, mark, self._restore_advice)
         if any(other_mark.sequence > mark.sequence for other_mark in marks):
             return
         try:
@@ -242,28 +249,27 @@ def _files_in(directory: Path) -> list[str]:
         return []
 
 
-def fork_error(name: str, known: HighWaterMark, mark: HighWaterMark) -> RolledBack:
+def fork_error(name: str, known: HighWaterMark, mark: HighWaterMark, advice: str) -> RolledBack:
     """The error for two versions with the same number."""
     return RolledBack(
         f"there are two versions {mark.sequence} of {name!r}: root {known.root[:16]} was seen before, {mark.root[:16]} "
         "is there now; one was written by a holder that was overtaken, or copied there: find out which one is right, "
-        "put it back, and call forget_seen() if it is not the one seen first; after a backup was restored, `laila "
-        "backup restored --store STORE` tells all readers"
+        f"put it back, and call forget_seen() if it is not the one seen first; {advice}"
     )
 
 
 def rollback_error(
-    name: str, known: HighWaterMark | None, mark: HighWaterMark, path: str
+    name: str, known: HighWaterMark | None, mark: HighWaterMark, path: str, advice: str
 ) -> RolledBack | None:
     """The error for a version that is older than one that was seen, or a fork of it; None when it is neither."""
     if known is None or mark.sequence > known.sequence or mark == known:
         return None
     if mark.sequence == known.sequence:
-        return fork_error(name, known, mark)
+        return fork_error(name, known, mark, advice)
     held = f"version {mark.sequence}" if mark.sequence else "a file without a version"
     return RolledBack(
         f"{path} holds {held} of {name!r}, but version {known.sequence} was seen before: an older file was put back, "
         "or this volume shows stale data; restore the newest one, or call forget_seen() if the rollback is intended; "
-        "after a backup was restored, `laila backup restored --store STORE` tells all readers",
+        f"{advice}",
         path=path,
     )

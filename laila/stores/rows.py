@@ -124,7 +124,12 @@ def store_keys(
     table: Table, identity: Identity | None, trust: TrustSet | None, secret: Secret | None
 ) -> StoreKeys:
     return StoreKeys(
-        identity, trust, secret, partial(certificates, table), lambda: filter(None, signers(table, SAMPLE))
+        identity,
+        trust,
+        secret,
+        partial(certificates, table),
+        lambda: filter(None, signers(table, SAMPLE)),
+        table.argument,
     )
 
 

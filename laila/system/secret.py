@@ -12,6 +12,7 @@ import math
 import os
 import re
 import secrets
+import shlex
 import stat
 from collections import Counter
 from pathlib import Path
@@ -94,7 +95,7 @@ def read_secrets(path: Path, *, optional: bool = False) -> list[str]:
     except WeakSecret as error:
         raise BadConfig(f"{path}: {error}") from None
     if not secrets and not optional:
-        raise BadConfig(f"{path} is empty; fill it with `laila secret new > {path}`")
+        raise BadConfig(f"{path} is empty; fill it with `laila secret new > {shlex.quote(str(path))}`")
     return secrets
 
 

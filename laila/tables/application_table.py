@@ -60,11 +60,21 @@ class ApplicationTable(Table):
 
     def __init__(self, table: Table, application: str) -> None:
         self.location = f"{table.location}/{application}"
+        if table.argument is not None:
+            self.argument = table.argument._replace(where=f"{table.argument.where}/{application}")
         self._table = table
         self._application = application
 
     def info(self) -> TableInfo:
-        info = self._table.info()
+        return self._own_info(self._table.info())
+
+    def stored_info(self) -> TableInfo:
+        return self._own_info(self._table.stored_info())
+
+    def has_store(self) -> bool:
+        return self.has_content()  # every name has an id, even a mistyped one
+
+    def _own_info(self, info: TableInfo) -> TableInfo:
         if not info.id:
             return info
         return info._replace(id=hashlib.sha256(f"{info.id}/{self._application}".encode()).hexdigest())

@@ -39,6 +39,7 @@ from laila.replication import timeouts
 from laila.replication.addresses import DEFAULT_POOL, NodesAddress, split_node
 from laila.replication.links import Links, StillConnecting
 from laila.replication.served_names import pools_of, refuse_replica
+from laila.system.display.store_argument import StoreArgument
 from laila.system.forks import unlocked_in_child
 from laila.system.keyring import Secret
 from laila.tables.retrying_table import is_transient
@@ -66,6 +67,7 @@ class NodeTable(Table):
     def __init__(self, address: NodesAddress, secret: Secret | None, policy: Policy | None = None) -> None:
         address.require_ports()
         self.location = str(replace(address, application=""))
+        self.argument = StoreArgument(self.location)
         self._address = address
         self._pool = address.name
         # Clients that agree on the first node send it all calls on a lock, which then never conflict.
@@ -76,13 +78,17 @@ class NodeTable(Table):
         self._pid = os.getpid()
         self._preferred = 0
         self._waiters = Waiters()
-        self._id: str | None = None
+        self._id = ""
         self._last_lock_answer: _LockAnswer | None = None
         self._checked: set[str] = set()
         """The ids of the nodes that are known to serve this very table."""
 
     def info(self) -> TableInfo:
         info: TableInfo = self._call(TableRequest("info", self._pool), TableInfo)[0]
+        return info
+
+    def stored_info(self) -> TableInfo:
+        info: TableInfo = self._call(TableRequest("stored_info", self._pool), TableInfo)[0]
         return info
 
     def time(self) -> float:
@@ -209,7 +215,7 @@ class NodeTable(Table):
         index, peer = self._connected()
         try:
             if peer.global_id not in self._checked:
-                self._require_same_table(peer)
+                self._require_same_table(peer, create=request.do in ("info", "put"))
             return _ask(peer, request, shape, buffers, await_answer)
         except LailaError as error:
             if is_transient(error):
@@ -242,13 +248,13 @@ class NodeTable(Table):
             raise refusals[0]
         raise Unreachable(f"no node of {self.location} answers: {'; '.join(map(str, errors))}")
 
-    def _require_same_table(self, peer: Peer) -> None:
+    def _require_same_table(self, peer: Peer, *, create: bool) -> None:
         try:
-            info = _ask(peer, TableRequest("info", self._pool), TableInfo)[0]
+            info = _ask(peer, TableRequest("info" if create else "stored_info", self._pool), TableInfo)[0]
         except (UnknownPool, AccessDenied):
             refuse_replica(self._address, pools_of(peer))
             raise
-        if self._id is None:
+        if not self._id:
             self._id = info.id
         if info.id != self._id:
             raise BadConfig(
@@ -256,13 +262,16 @@ class NodeTable(Table):
                 f"used so far; use a pool that all nodes share, such as {DEFAULT_POOL!r}, and "
                 "open it again after a restore"
             )
-        self._checked.add(peer.global_id)
+        if info.id or create:
+            self._checked.add(peer.global_id)
 
     def _require_same_locks(self, peer: Peer, table_id: str) -> None:
         """Raise BadConfig if two nodes serve different tables at about the same time.
 
         Unlike a store, a lock remembers nothing that a new table could contradict. So a standby may outlast a restore.
         """
+        if not table_id:  # nobody has written to it yet
+            return
         last = self._last_lock_answer
         now = time.monotonic()
         if (

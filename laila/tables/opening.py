@@ -17,6 +17,7 @@ from laila.system.keyring import Secret
 if TYPE_CHECKING:
     from laila.peering.policy import Policy
     from laila.pools.base import Pool
+    from laila.pools.table import Table, TableInfo
     from laila.tables.retrying_table import RetryingTable
 
 Storage: TypeAlias = "str | os.PathLike[str] | Pool"
@@ -37,7 +38,12 @@ def directory_of(storage: Storage, locks: object = None) -> Path | None:
 
 
 def open_table(
-    storage: Storage, secret: Secret | None = None, policy: Policy | None = None, *, lazily: bool = False
+    storage: Storage,
+    secret: Secret | None = None,
+    policy: Policy | None = None,
+    *,
+    lazily: bool = False,
+    create: bool = True,
 ) -> RetryingTable:
     """Connect to the table of a pool or an address. Closing it leaves a pool of the caller open.
 
@@ -46,6 +52,7 @@ def open_table(
         secret: Authenticates connections to nodes.
         policy: The policy that connects to nodes. Defaults to the active one.
         lazily: Contact no server yet. The first call then raises what this would.
+        create: Give a new table its id. A program that only reads passes False.
 
     Raises:
         BadConfig: The address cannot be served. The message has no password.
@@ -63,11 +70,15 @@ def open_table(
             address = NodesAddress.parse(storage, DEFAULT_POOL)
             nodes = table_of(opened.enter_context(NodeTable(address, secret, policy)), address.application)
             # Nodes may start together with their applications.
-            info = None if lazily else RetryingTable(nodes).info()
+            info = None if lazily else _info(RetryingTable(nodes), create=create)
             return RetryingTable(nodes, info, opened.pop_all().close)
         pool = opened.enter_context(open_pool(storage)) if isinstance(storage, str) else _checked(storage)
         table = pool.table
-        return RetryingTable(table, None if lazily else table.info(), opened.pop_all().close)
+        return RetryingTable(table, None if lazily else _info(table, create=create), opened.pop_all().close)
+
+
+def _info(table: Table, *, create: bool) -> TableInfo:
+    return table.info() if create else table.stored_info()
 
 
 def table_opener(storage: Storage, secret: Secret | None) -> Callable[[], RetryingTable] | None:

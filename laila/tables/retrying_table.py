@@ -66,6 +66,7 @@ class RetryingTable(Table):
         self, table: Table, info: TableInfo | None = None, on_close: Callable[[], None] = lambda: None
     ) -> None:
         self.location = table.location
+        self.argument = table.argument
         self._table = table
         self._info = info
         self._on_close = on_close
@@ -75,6 +76,12 @@ class RetryingTable(Table):
 
     def info(self) -> TableInfo:
         return self._info or self._repeat(self._table.info)
+
+    def stored_info(self) -> TableInfo:
+        return self._info or self._repeat(self._table.stored_info)
+
+    def has_store(self) -> bool:
+        return self._repeat(self._table.has_store)
 
     def time(self) -> float:
         return self._repeat(self._table.time)

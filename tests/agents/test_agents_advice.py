@@ -285,7 +285,9 @@ def test_renew_after_each_rotation(
         new = secret_file(tmp_path / name)
         monkeypatch.setenv("LAILA_SECRET_FILE", str(new))
         reader = make("reader")
-        with pytest.raises(UntrustedSigner, match="laila secret renew --store STORE --also-accept"):
+        with pytest.raises(
+            UntrustedSigner, match="laila secret renew --also-accept OLD_SECRET_FILE --store /"
+        ):
             reader.get_result("finished")
         assert main(["secret", "renew", "--store", str(shared), "--also-accept", str(old)]) == 0
         assert reader.get_result("finished")

@@ -217,6 +217,9 @@ def test_a_wrong_or_emptied_directory_displaces_no_backup(tmp_path: Path, file: 
         before = last_json(capsys)["store"]
         shutil.rmtree(site.volume)
         site.volume.mkdir()
+        assert site.back_up(file) == 1
+        with site.open() as successor:
+            successor.restored()
         assert site.back_up(file) == 2
         assert site.back_up(tmp_path / "another.backup", "--json") == 0
         assert last_json(capsys)["store"] != before
@@ -272,6 +275,7 @@ def test_a_backup_without_entries_displaces_none_that_has_them(tmp_path: Path) -
     with CombinedSite(tmp_path, "nodes") as site, site.machine("operator"):
         folder = tmp_path / "backups"
         folder.mkdir()
+        site.open().close()
         assert command("backup", "create", folder, "--store", f"sqlite:{site.volume}") == 0
         assert site.back_up(folder, "--keep", 1) == 0
     assert len(list(folder.glob("*.backup"))) == 2

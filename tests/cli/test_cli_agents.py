@@ -155,7 +155,7 @@ def test_what_does_not_work(shop: Shop, tmp_path: Path) -> None:
     done = laila(
         "agents", "--store", str(tmp_path / "none"), "--json", env={"LAILA_STATE_DIR": str(tmp_path)}
     )
-    assert (done.returncode, json.loads(done.stderr)["error"]["kind"]) == (1, "ArtifactNotFound")
+    assert (done.returncode, json.loads(done.stderr)["error"]["kind"]) == (1, "NotFound")
     assert laila("agents").returncode == 2
 
 

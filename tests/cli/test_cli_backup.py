@@ -84,7 +84,8 @@ def run(nodes: Nodes, replicas: str, *words: str, code: int = 0, stdin: bytes = 
 def test_timestamped_backups_are_pruned_listed_and_restored(nodes: Nodes, folder: str) -> None:
     with open_pool(nodes, str(nodes.folder / "old")) as pool:
         pool["two parts"] = os.urandom(PART)
-        older = [f"laila-2020010{day}T000000Z-{pool.admin.status()['store'][:8]}.backup" for day in (1, 2)]
+    store = json.loads(run(nodes, "old", "create", str(nodes.folder / "first"), "--json").stdout)["store"]
+    older = [f"laila-2020010{day}T000000Z-{store[:8]}.backup" for day in (1, 2)]
     unrelated = ["laila-20190101T000000Z-00000000.backup", "notes.txt"]
     with open_folder(folder.format("")) as (files, _):
         for name in older + unrelated:
@@ -100,14 +101,14 @@ def test_timestamped_backups_are_pruned_listed_and_restored(nodes: Nodes, folder
 
 def test_an_untrusted_artifact_is_named_and_the_rest_is_saved(nodes: Nodes, tmp_path: Path) -> None:
     file = tmp_path / "backups/laila.backup"
-    run(nodes, "old", "create", str(file))
+    store = json.loads(run(nodes, "old", "create", str(file), "--json").stdout)["store"]
     complete = file.read_bytes()
     key = Identity.ephemeral()
     with ReplicatedStore(
         [tmp_path / "old"], identity=key, trust=TrustSet([key]), secret=new_secret()
     ) as stranger:
         stranger.save("theirs", theirs := create_maif("stranger"))
-        older = file.with_name(f"laila-20200101T000000Z-{stranger.admin.status()['store'][:8]}.backup")
+    older = file.with_name(f"laila-20200101T000000Z-{store[:8]}.backup")
     done = run(nodes, "old", "create", str(file), code=1)
     assert b"it lacks theirs" in done.stderr
     assert theirs.signer.encode() in done.stdout

@@ -68,10 +68,11 @@ def test_a_renewal_creates_no_table() -> None:
         assert pool.count() == 0
 
 
-def test_the_empty_backup_of_a_mistyped_pool_replaces_no_file(tmp_path: Path) -> None:
+def test_the_backup_of_an_empty_store_replaces_no_file(tmp_path: Path) -> None:
     backup = tmp_path / "nightly.backup"
     backup.write_bytes(b"of last night")
     with CombinedSite(tmp_path, "postgres") as site, site.machine("operator"):
+        site.open().close()
         assert command("backup", "create", backup, "--store", site.address) == 2
         assert command("backup", "create", tmp_path / "another", "--store", site.address) == 0
     assert backup.read_bytes() == b"of last night"

@@ -13,7 +13,7 @@ from laila.cli.command import UsageError, command, group, option, path_argument,
 from laila.cli.identity import IDENTITY_OPTION, command_policy
 from laila.cli.output import address_of, print_result
 from laila.cli.secret.report import SecretReport, node_report
-from laila.cli.storages import STORAGE_HELP, named_stores, names_pool, open_storage, store_option
+from laila.cli.storages import STORAGE_HELP, named_stores, names_pool, no_store, open_storage, store_option
 from laila.errors import BadConfig, LailaError, StorageError
 from laila.system.files.paths import local_path
 from laila.system.keyring import Keyring, Role, command_keyring
@@ -147,7 +147,12 @@ def _renew_at(address: str, secrets: Sequence[str], policy: Policy) -> tuple[str
         nodes = NodesAddress.parse(address, DEFAULT_POOL)
         if nodes.name not in pools_at(nodes, Keyring(secrets), policy):
             return str(nodes), renew_replicas(nodes.members(), secrets, policy)
-    with open_storage(address) as storage, open_table(storage, Keyring(secrets), policy) as table:
+    with (
+        open_storage(address) as storage,
+        open_table(storage, Keyring(secrets), policy, create=False) as table,
+    ):
+        if not table.has_store():
+            raise no_store(table.location)
         return table.location, TableRenewal(table).renew(secrets)
 
 

@@ -24,6 +24,7 @@ MAX_FIELD = 1024
 _WRITES = ("put", "delete")
 _KEY_COUNTS = {
     "info": 0,
+    "stored_info": 0,
     "time": 0,
     "locks": 0,
     "names": 1,
@@ -96,6 +97,8 @@ class TableRequest(NamedTuple):
         match self.do:
             case "info":
                 result = list(table.info())
+            case "stored_info":
+                result = list(table.stored_info())
             case "time":
                 result = table.time()
             case "get" | "summaries":

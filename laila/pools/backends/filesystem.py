@@ -68,6 +68,7 @@ from laila.pools.record_format import (
 from laila.pools.server_clock import ServerClock
 from laila.pools.subscriptions import FEED_TURN, Feed, Notifications
 from laila.system.buffers import foreseen, same
+from laila.system.display.store_argument import StoreArgument
 from laila.system.files import inotify, syncfs
 from laila.system.files.durable_files import (
     TEMPORARY,
@@ -156,6 +157,7 @@ class FilesystemBackend(Backend, Searchable, Shared, GroupCommitting):
     def __init__(self, path: Path) -> None:
         self.path = path
         self.where = str(path)
+        self.argument = StoreArgument(f"filesystem:{path}")
         self._opening = unlocked_in_child(threading.Lock())
         self._thread = threading.local()
         self._writer_file: BinaryIO | None = None

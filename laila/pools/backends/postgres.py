@@ -58,6 +58,8 @@ from laila.pools.server_clock import ServerClock
 from laila.pools.subscriptions import ANY_KEY, FEED_TURN, Feed, Notifications
 from laila.system import buffers, forks
 from laila.system.concurrency import wait_until
+from laila.system.display.store_argument import StoreArgument
+from laila.system.servers.postgres_address import PostgresAddress
 from laila.system.servers.postgres_schemas import begin_creation, has_pool_table
 from laila.system.servers.postgres_session import (
     INSUFFICIENT_PRIVILEGE,
@@ -160,7 +162,10 @@ class PostgresBackend(Backend, BatchRemoving, Searchable, Served, Shared, Tagged
         forks.connected.add(self)
         self.server = self._sessions.server
         self._namespace = ServerNamespace(self.server, self.name)
-        self.where = self._namespace.where
+        address = PostgresAddress.parse(options.url)
+        self.where = options.pool_at(address.database)
+        login = "the password in PGPASSWORD" if self.server.secret else ""
+        self.argument = StoreArgument(options.pool_at(address.without_password), login)
         self.clock = ServerClock.of(self._server_time)
 
     def write(self, records: Mapping[str, Encoded], *, replace: bool = True) -> None:

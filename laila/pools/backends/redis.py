@@ -43,8 +43,9 @@ from laila.pools.record_format import PREFIX_BYTES, pack, peek_many, unpack
 from laila.pools.server_clock import ServerClock
 from laila.pools.subscriptions import FEED_TURN, Feed, Notifications
 from laila.system import buffers
+from laila.system.display.store_argument import StoreArgument
 from laila.system.servers.redis_client import Command, RedisClient, RedisReply
-from laila.system.servers.server_address import UnsuitableServerError, client_library
+from laila.system.servers.server_address import UnsuitableServerError, client_library, without_password
 
 MAX_VALUE = 512 << 20
 """Maximum bytes of one value, by the server's default setting."""
@@ -153,7 +154,9 @@ class RedisBackend(Backend, Searchable, Served, Shared):
         """Whether the last reply showed a server that does not evict the hash."""
         self.server = self._client.server
         self._namespace = ServerNamespace(self.server, self.name)
-        self.where = self._namespace.where
+        self.where = options.pool_at(self._client.database_address)
+        login = "the password in REDISCLI_AUTH" if self.server.secret else ""
+        self.argument = StoreArgument(options.pool_at(without_password(options.url)), login)
         self.clock = ServerClock.of(self._server_time)
 
     def write(self, records: Mapping[str, Encoded], *, replace: bool = True) -> None:

@@ -33,7 +33,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import islice
 from typing import Any, ClassVar, TypeVar
-from urllib.parse import unquote, urlencode, urlsplit
+from urllib.parse import quote, unquote, urlencode, urlsplit
 
 from laila.codec import Encoded
 from laila.errors import BadConfig, Corrupt, StorageError
@@ -71,7 +71,8 @@ from laila.pools.record_format import (
 from laila.pools.server_clock import ServerClock
 from laila.system import buffers, forks
 from laila.system.concurrency import in_parallel
-from laila.system.servers.server_address import ServerAddress, client_library
+from laila.system.display.store_argument import StoreArgument
+from laila.system.servers.server_address import ServerAddress, client_library, with_options
 
 PART = 64 << 20
 """Bytes of a part; objects up to this size are uploaded in one request."""
@@ -230,7 +231,11 @@ class S3Backend(Backend, BatchRemoving, Searchable, Served, Shared, Tagged, TagL
         self.server = server_of(self._options, self._login, self.bucket)
         forks.connected.add(self)
         self._namespace = ServerNamespace(self.server, self.name)
-        self.where = self._namespace.where
+        bucket = f"s3://{self.bucket}/{quote(prefix)}".rstrip("/")
+        place = _place_options(self._options)
+        self.where = options.pool_at(with_options(bucket, place))
+        login = "the key in AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY" if self._login else ""
+        self.argument = StoreArgument(options.pool_at(with_options(bucket, self._options | place)), login)
         self.clock = ServerClock.of(self._server_time, resolution=1.0)
 
     def write(self, records: Mapping[str, Encoded], *, replace: bool = True) -> None:
@@ -812,6 +817,17 @@ def server_of(options: Mapping[str, str], login: tuple[str, str] | None, bucket:
             "an S3 endpoint must look like https://s3.example.org:9000; the key goes before the bucket"
         )
     return ServerAddress("S3", f"{host.rstrip('/')}, bucket {bucket}", login[1] if login else "")
+
+
+def _place_options(options: Mapping[str, str]) -> dict[str, str | None]:
+    """Return the option that chooses the server, wherever boto3 takes it from. A profile may have an endpoint."""
+    variables = os.environ
+    endpoint = (
+        options.get("endpoint") or variables.get("AWS_ENDPOINT_URL_S3") or variables.get("AWS_ENDPOINT_URL")
+    )
+    if endpoint:
+        return {"endpoint": endpoint.rstrip("/")}
+    return {"profile": options.get("profile") or variables.get("AWS_PROFILE")}
 
 
 def parse_address(url: str) -> tuple[tuple[str, str] | None, str, str]:

@@ -12,7 +12,7 @@ from typing import Any
 from laila.errors import BadConfig, StorageError
 from laila.pools.backend import MAYBE_CHANGED
 from laila.pools.base import NAME
-from laila.system.servers.server_address import LOGIN_ADVICE, ServerAddress, split
+from laila.system.servers.server_address import LOGIN_ADVICE, ServerAddress, split, with_options
 
 DEFAULT_POOL = "laila"
 DEFAULT_TIMEOUT = 10.0
@@ -49,6 +49,10 @@ class ServerOptions:
             )
         return cls(url, name, options.pop("timeout", DEFAULT_TIMEOUT), options)
 
+    def pool_at(self, address: str) -> str:
+        """Return the address of this pool, given that of its database or bucket."""
+        return address if self.name == DEFAULT_POOL else with_options(address, {"pool": self.name})
+
 
 @dataclass(frozen=True, slots=True)
 class ServerNamespace:
@@ -56,10 +60,6 @@ class ServerNamespace:
 
     server: ServerAddress
     name: str
-
-    @property
-    def where(self) -> str:
-        return f"{self.server.where} {self.name}"
 
     def describe_entry(self, key: bytes) -> str:
         return f"entry {key[:80].decode(errors='replace')!r} of pool {self.name!r} in {self.server}"

@@ -43,6 +43,7 @@ from laila.pools.backends.name_index import indexed_name, name_range
 from laila.pools.backends.sqlite_database import Database
 from laila.pools.base import Pool, PoolCapabilities, pool_path
 from laila.system import buffers
+from laila.system.display.store_argument import StoreArgument
 from laila.system.files.reserve import is_full
 
 CHUNK = 1 << 20
@@ -105,6 +106,7 @@ class SqliteBackend(Backend, BatchRemoving, Searchable, Shared, TagListing):
     def __init__(self, path: Path) -> None:
         self.path = path
         self.where = str(path)
+        self.argument = StoreArgument(f"sqlite:{path}")
         self._database = Database(path)
 
     def write(self, records: Mapping[str, Encoded], *, replace: bool = True) -> None:

@@ -28,6 +28,7 @@ from laila.stores.base import Store, for_coroutines
 from laila.stores.replicated.adoption import adopt_files
 from laila.stores.rows import VersionSummary, key_of
 from laila.stores.table_store import TableStore
+from laila.system.display.store_argument import StoreArgument
 from laila.system.keyring import Secret
 from laila.tables.application_table import application_key, table_of
 
@@ -94,6 +95,8 @@ class ReplicatedStore(Store):
             listed, self._application = listed_replicas(replicas)
             replicas = listed
         whole_table = ReplicaTable(lambda: self._client(), rows.allocate)  # it is opened below
+        if listed:  # one member leads to the others
+            whole_table.argument = StoreArgument(address_of(listed[0]))
         table = table_of(whole_table, self._application)
         self._keys = rows.store_keys(table, identity, trust, secret)
         self._client = ForkSafeClient(replicas, self._keys.secret, policy, timeout)

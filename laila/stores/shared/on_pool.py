@@ -51,7 +51,9 @@ class OnPool:
         # The address of nodes stays the same when their pool moves to another server.
         digest = hashlib.sha256(f"{table.location} {table.info().id}".encode()).hexdigest()
         self.cache = Cache(home / f"pool-{digest[:24]}", cache_bytes)
-        self.guard = RollbackGuard(self.cache.directory / "seen", self.cache.prepare, self.names)
+        self.guard = RollbackGuard(
+            self.cache.directory / "seen", self.cache.prepare, self.names, table.argument
+        )
         self._table_guard = TableGuard(table, keys, self.guard)
         self._versions = TableStore(table, keys, Deadline(timeout).timeout, node, guard=self._table_guard)
         self._table_guard.apply_restore_record()

@@ -48,7 +48,9 @@ class OnVolume:
         volume.admit()
         self.cache = Cache(home / directory.cache_name, cache_bytes)
         existing = partial(names_in, directory.root, SUFFIX)
-        self.guard = RollbackGuard(self.cache.directory / "seen", self.cache.prepare, existing)
+        self.guard = RollbackGuard(
+            self.cache.directory / "seen", self.cache.prepare, existing, directory.argument.with_locks(locks)
+        )
         self._locks = StoreLocks(directory, volume, locks, timeout=timeout, node=node)
         self._reader = VersionReader(directory, self._locks, self.cache, self.guard, keys.trust)
         self._reader.apply_restore_record()

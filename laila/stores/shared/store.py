@@ -103,6 +103,7 @@ class SharedArtifactStore(Store):
                 secret,
                 CertificateFile(directory.root).read,
                 partial(some_signers, directory),
+                directory.argument,
             )
             self._engine = OnVolume(directory, keys, home, cache_bytes, timeout, node, locks)
         else:

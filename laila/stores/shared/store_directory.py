@@ -32,6 +32,7 @@ from typing import TypeVar
 
 from laila.errors import RolledBack, StorageError
 from laila.stores.rollback_guard import HighWaterMark
+from laila.system.display.store_argument import StoreArgument
 from laila.system.files.durable_files import (
     closing,
     fsync,
@@ -66,6 +67,7 @@ class StoreDirectory:
     def __init__(self, shared_path: str | os.PathLike[str], home: Path | None = None) -> None:
         """`home`: the directory of this user's caches and of the mount records (see mounts.py)."""
         self.root = Path(shared_path).absolute()
+        self.argument = StoreArgument(str(self.root))
         with reported_unless_missing(f"use {self.root} as a store"):
             revalidate(self.root / FORMAT, mount_of(self.root).fstype)
             if not self.root.is_dir() or _empty(self.root):
@@ -152,7 +154,7 @@ class StoreDirectory:
         return StorageError(
             f"{self.root} is unreachable: {self.mount} is no longer mounted there; mount it, then try again. If the "
             "directory was deleted, restore it, or open the store again to start over; then run "
-            f"`laila backup restored --store {self.root}`",
+            f"{self.argument.command('backup restored')}",
             reason="ESTALE",
         )
 
@@ -222,6 +224,15 @@ def names_in(directory: Path, suffix: str = "", *, checked: bool = True) -> list
             return []
     names = (file[: len(file) - len(suffix)] for file in files if file.endswith(suffix))
     return sorted(name for name in names if not checked or is_name(name))
+
+
+def has_store(directory: Path) -> bool:
+    """Return whether a store or agents have written to a directory. Raises StorageError."""
+    with reported(f"read {directory}"):
+        if (directory / FORMAT).exists():
+            return True
+    # Programs of the public MAIF library write only artifacts.
+    return any(names_in(directory / part, SUFFIX) for part in ("", "agents", "results"))
 
 
 def _empty(directory: Path) -> bool:

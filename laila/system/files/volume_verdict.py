@@ -16,6 +16,7 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import shlex
 import stat
 import sys
 import threading
@@ -199,7 +200,7 @@ def assess(path: str | os.PathLike[str]) -> VolumeVerdict:
         return VolumeVerdict(UNSAFE, reason, tuple(evidence), mount, at=time.time())
     reason = (
         f"{mount.fstype} may or may not support locks{f' ({why_not})' if why_not else ''}; "
-        f"run `laila volume check {os.fspath(path)} --with NODE` from two nodes"
+        f"run `laila volume check {shlex.quote(os.fspath(path))} --with NODE` from two nodes"
     )
     return VolumeVerdict(UNKNOWN, reason, (), mount, at=time.time())
 
@@ -310,7 +311,7 @@ class VolumeGuard:
         locks = "locks exclude other nodes and " if self._file_locks else ""
         warnings.warn(
             f"it is not known whether {locks}files of other nodes appear at once on {self._path} ({verdict.mount}): "
-            f"run `laila volume check {self._path} --with NODE`",
+            f"run `laila volume check {shlex.quote(os.fspath(self._path))} --with NODE`",
             UnprobedVolume,
             stacklevel=_level_of_caller(),
         )

@@ -64,6 +64,10 @@ class RedisClient:
         options = self._clients[timeout].connection_pool.connection_kwargs
         where = options.get("path") or f"{options.get('host', 'localhost')}:{options.get('port', 6379)}"
         self.database = int(options.get("db") or 0)
+        self.database_address = f"redis://{where}/{self.database}"
+        """The address without a login, and without the options of a connection."""
+        if options.get("path"):
+            self.database_address = f"unix://{where}?db={self.database}"
         self.server = ServerAddress("Redis", where, options.get("password") or "")
 
     def execute(

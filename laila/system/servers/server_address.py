@@ -13,7 +13,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from types import ModuleType
 from typing import Any, TypeVar
-from urllib.parse import quote, unquote_plus, unquote_to_bytes
+from urllib.parse import quote, unquote_plus, unquote_to_bytes, urlsplit
 
 from laila.errors import BadConfig, LailaError, LockRefused, LockUnavailable
 
@@ -23,6 +23,7 @@ Raised = TypeVar("Raised", bound=LailaError)
 _HOST = r"(?:\[[^]@/?#]*\]|[^]:@/?#,[]*)(?::\d*)?"
 _PLACE = re.compile(rf"({_HOST}(?:,{_HOST})*)((?:/[^?#]*)?)(?:\?(?:\w+=.*)?)?", re.DOTALL)
 """Hosts, path and options: what follows a login."""
+_SECRET_OPTION = re.compile(r"[?&](ssl_?)?password=", re.IGNORECASE)
 _MIN_SECONDS = {"ttl": 0.5, "timeout": 0.05}
 
 
@@ -38,6 +39,34 @@ def quoted(url: str) -> str:
         return url
     login = (quote(unquote_to_bytes(part), safe="") for part in rest[: end - 1].split(":", 1))
     return f"{scheme}://{':'.join(login)}@{rest[end:]}"
+
+
+def has_password(url: str) -> bool:
+    """Return whether an address has a password, or may have one."""
+    try:
+        # Debian 12's urlsplit (3.11.2-6+deb12u6) refuses brackets after a host name, as in `one,[::1]`.
+        plain = re.sub(r"[\[\]]", "_", quoted(url))
+        return bool(urlsplit(plain).password) or bool(_SECRET_OPTION.search(url))
+    except ValueError:
+        return True
+
+
+def without_password(url: str) -> str:
+    """Return an address with its user and its options, but without any password. Raises BadConfig."""
+    scheme, _, rest = quoted(url).partition("://")
+    end = _login_end(rest)
+    user = rest[: end - 1].partition(":")[0] if end else ""
+    place, _, query = rest[end:].partition("?")
+    options = "&".join(option for option in query.split("&") if not _SECRET_OPTION.match(f"&{option}"))
+    return f"{scheme}://{user}{'@' if user else ''}{place}{'?' if options else ''}{options}"
+
+
+def with_options(url: str, options: Mapping[str, object]) -> str:
+    """Return an address with those of the options that have a value."""
+    for name, value in options.items():
+        if value:
+            url += f"{'&' if '?' in url else '?'}{name}={quote(str(value), safe=':/,')}"
+    return url
 
 
 def _login_end(rest: str) -> int:

@@ -79,7 +79,7 @@ def test_the_command_that_the_error_names_repairs_the_stores_of_a_volume(tmp_pat
     with store(tmp_path, OLD, "before") as before:
         before.create("report", "text")
     with store(tmp_path, NEW, "reader") as reader:
-        with pytest.raises(UntrustedSigner, match="laila secret renew --store STORE"):
+        with pytest.raises(UntrustedSigner, match="laila secret renew .* --store /"):
             reader.load("report")
         assert secret("renew", "--store", str(tmp_path), **files(tmp_path)).returncode == 0
         reader.load("report")
