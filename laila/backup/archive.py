@@ -107,7 +107,7 @@ class BackupSummary:
     certificate: str = ""
     """The certificate of `signer` in hex, if it has one."""
     missing: dict[str, str] = field(default_factory=dict)
-    """The names that the store had, but that were untrusted or damaged, each with the reason."""
+    """The names that the store had, but that were untrusted, damaged or too large, each with the reason."""
     notes: list[str] = field(default_factory=list)
     """What else a user must know about the extent of the backup."""
 

@@ -25,7 +25,15 @@ from laila.backup.archive import (
 from laila.backup.batches import batches
 from laila.backup.task_records import TaskRecords
 from laila.codec import Buffer, Encoded
-from laila.errors import ArtifactError, ArtifactNotFound, BadName, Corrupt, RolledBack, UntrustedSigner
+from laila.errors import (
+    ArtifactError,
+    ArtifactNotFound,
+    BadName,
+    Corrupt,
+    LimitExceeded,
+    RolledBack,
+    UntrustedSigner,
+)
 from laila.pools.backend import Backend, Tagged
 from laila.pools.ids import EXPIRY, LOCK, MEMBERS, TABLE_ROW
 from laila.pools.table import with_tags
@@ -110,6 +118,12 @@ class Dump:
 
     def skip_damaged_entry(self, key: str) -> None:
         self.summary.missing[f"entry:{key}"] = "it is not a valid entry"
+
+    def skip_oversized(self, name: str, error: LimitExceeded) -> None:
+        self.summary.missing[name] = (
+            f"it is larger than {error.limit}={error.allowed} allows; raise that limit, or back up the pool at its "
+            "own address instead of through nodes"
+        )
 
     def add_entries(self, backend: Backend) -> None:
         """Add the entries of a pool without snapshots.

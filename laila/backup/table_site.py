@@ -12,7 +12,7 @@ from laila.artifacts import Artifact, TrustSet
 from laila.backup.archive import PLAIN_FILES, REMOVAL, backup_name
 from laila.backup.dump import Dump, is_entry
 from laila.backup.site import Site
-from laila.errors import BadConfig, Corrupt
+from laila.errors import BadConfig, Corrupt, LimitExceeded
 from laila.pools.base import Pool
 from laila.pools.table import ARTIFACTS, StoredRow, Table
 from laila.replication.addresses import is_application_name, is_node, joined_address
@@ -64,18 +64,35 @@ class TableSite(Site):
 
     def export(self, dump: Dump) -> None:
         dump.trust.learn(rows.certificates(self._table))
-        for key, row in self._table.scan(keys_in(self._table, (TASKS, _REMOVED, _PLAIN))):
-            _export_row(dump, key, row)
-        for key in keys_in(self._table, [ARTIFACTS]):  # one at a time, because they may have any size
-            (stored,) = self._table.get([key])
-            if stored is not None:
-                _export_row(dump, key, stored)
+        self._export_together(dump, keys_in(self._table, (TASKS, _REMOVED, _PLAIN)))
+        for key in keys_in(self._table, [ARTIFACTS]):  # they may have any size
+            self._export_alone(dump, key)
         if self.pool is not None:
             dump.add_entries(self.pool.backend)
         elif self._entries_at:
             dump.summary.notes.append(
                 f"the entries are NOT included; to include them, use --store {self._entries_at}"
             )
+
+    def _export_together(self, dump: Dump, keys: list[str]) -> None:
+        remaining = dict.fromkeys(keys)
+        try:
+            for key, row in self._table.scan(keys):
+                _export_row(dump, key, row)
+                del remaining[key]
+        except LimitExceeded:
+            for key in remaining:
+                self._export_alone(dump, key)
+
+    def _export_alone(self, dump: Dump, key: str) -> None:
+        try:
+            (row,) = self._table.get([key])
+        except LimitExceeded as error:
+            application, own_key = split_application(key)
+            dump.skip_oversized(backup_name(application, own_key.removeprefix(f"{ARTIFACTS}/")), error)
+            return
+        if row is not None:
+            _export_row(dump, key, row)
 
     def application(self, name: str) -> Site:
         return ApplicationSite(ApplicationTable(self._table, name), None, self._trust, self._secret)
@@ -95,7 +112,9 @@ class TableSite(Site):
 
     def add(self, artifacts: Sequence[tuple[str, Artifact]]) -> None:
         for name, artifact in artifacts:
-            self._table.put(key_of(name), None, artifact._file_bytes(), VersionSummary.of(artifact).packed())
+            self._table.put(
+                key_of(name), None, artifact._file_bytes(), rows.summary_of(artifact, self.keys.signer)
+            )
 
     def replace(self, name: str, artifact: Artifact) -> None:
         self._store.save(name, artifact)
@@ -163,7 +182,7 @@ class ReplicaSite(TableSite):
     def add(self, artifacts: Sequence[tuple[str, Artifact]]) -> None:
         batch = Batch()
         for name, artifact in artifacts:
-            summary = VersionSummary.of(artifact).packed()
+            summary = rows.summary_of(artifact, self.keys.signer)
             batch.put(
                 replica_key(key_of(name)), Value([artifact._file_bytes()]), summary=summary, replace=False
             )

@@ -194,8 +194,8 @@ def _open_directory_or_pool(
     "Write a signed backup while the storage is in use. Of replicas, it is one revision, and needs a quorum. A file\n"
     "or S3 object appears only when it is finished, and is read back and verified. The backup is not encrypted.\n"
     "It has all applications, unless the address names one. Through the pool of nodes, it has no entries.\n"
-    "Untrusted data is left out and named. Such a backup deletes no other, and gets the suffix .incomplete\n"
-    "if its name is generated or taken.\n"
+    "Untrusted or oversized data is left out and named. Such a backup deletes no other, and gets the suffix\n"
+    ".incomplete if its name is generated or taken.\n"
     + _HELP.format("the backup is complete", "it lacks names, there is no store, or verification failed"),
     "examples:\n  laila backup create laila.backup --store laila://node1:7400,node2:7400/store\n"
     "  laila backup create /backups/ --keep 14 --store /mnt/shared/jobs\n"
@@ -224,8 +224,8 @@ def create(arguments: argparse.Namespace) -> int:
         print_result(arguments, result, "\n".join(lines))
     if result["missing"]:
         advice = (
-            "Pass --trust KEY for each signer that you trust, run `laila secret renew` for those of an earlier secret, "
-            "and remove the other names"
+            "The MISSING lines say why. Pass --trust KEY for each signer that you trust, renew those of an earlier "
+            "secret (see `laila secret renew --help`), and remove damaged names"
         )
         if UNSETTLED in result["missing"].values():
             advice = "Pause the writers of manifests and try again, or use the server's own backup"

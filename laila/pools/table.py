@@ -188,6 +188,11 @@ class Table(Closable):
         """Return the status byte of each row, or 0 if its summary is empty. Many rows need only a few requests."""
         return [row and _status_byte(row.summary) for row in self.get(keys, values=False)]
 
+    def summary(self, key: str) -> bytes | None:
+        """Return the summary of a row, or None if there is no row. The version can cost a read of the value."""
+        (row,) = self.get([key], values=False)
+        return row and row.summary
+
     def next_change(self, key: str, *, patient: bool = False) -> Callable[[float], bool]:
         """Return a function that waits like `wait`, for the given seconds, until a row is no longer as it is now.
 
@@ -380,8 +385,22 @@ class PoolTable(DirectTable):
             rows = {key: row._replace(value=b"") for key, row in self.scan(keys)}
             return list(map(rows.get, keys))
         tags = {key: tag for key, tag in zip(stored, self._tagged.tags(stored), strict=True) if tag}
-        peeks = dict(zip(tags, self._backend.peek(list(tags)), strict=True))
-        return [(peek := peeks.get(key)) and StoredRow(tags[key], _head(peek[0]).summary) for key in stored]
+        heads = dict(zip(tags, self._heads(list(tags)), strict=True))
+        return [(head := heads.get(key)) and StoredRow(tags[key], head.summary) for key in stored]
+
+    def summary(self, key: str) -> bytes | None:
+        (head,) = self._heads([_record_key(key)])
+        return head and head.summary
+
+    def _heads(self, keys: Sequence[str]) -> list[_Head | None]:
+        """Return the head of each record. One that is too long for a peek, or damaged, is read with its value."""
+        heads = [peek and _head(peek[0]) for peek in self._backend.peek(keys)]
+        for at, head in enumerate(heads):
+            if head is not None and not head.key:
+                with suppress(Corrupt):
+                    (record,) = self._backend.read([keys[at]])
+                    heads[at] = record and _head(record.head)
+        return heads
 
     def versions(self, keys: Sequence[str]) -> list[str | None]:
         if isinstance(self._backend, Tagged):
@@ -450,9 +469,8 @@ class PoolTable(DirectTable):
         prefix = f"{_PREFIX}{space}/"
         names = {key[len(prefix) : -len(TABLE_ROW)] for key in islice(self._rows_from(prefix), limit)}
         hashed = [name for name in names if name.startswith(_HASHED)]
-        read = self._backend.peek if isinstance(self._backend, Tagged) else self._backend.read
-        peeks = read([prefix + name + TABLE_ROW for name in hashed]) if hashed else ()
-        long_names = [_head(peek[0]).key.partition("/")[2] for peek in peeks if peek]
+        heads = self._heads([prefix + name + TABLE_ROW for name in hashed]) if hashed else ()
+        long_names = [head.key.partition("/")[2] for head in heads if head]
         return sorted([*names.difference(hashed), *filter(None, long_names)])
 
     def applications(self, space: str) -> list[str]:

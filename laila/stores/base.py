@@ -173,7 +173,8 @@ class Store(Closable):
     def version(self, name: str) -> Version | None:
         """Return the number, root and time of the latest version. Raises like `load`.
 
-        Returns None for a file without a lineage, as other MAIF programs write.
+        They are signed by a trusted key, but the content is neither read nor verified. Returns None for a file without
+        a lineage, as other MAIF programs write.
         """
         self._check(name)
         return self._engine.version(name)

@@ -1,6 +1,7 @@
 """Artifacts as the rows of a `Table`, and the certificates that keep their signers trusted.
 
-A row's summary describes the version, so that a save and a rotation of the secret need not read the file.
+A row's summary describes the version, so that a save and a rotation of the secret need not read the file. Whoever may
+write the table can put anything there, so `version()` relies on it only if a trusted key has signed it.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ import msgspec
 
 from laila.artifacts import Artifact, Signer, TrustSet, Version
 from laila.artifacts.input_buffer import InputBuffer
-from laila.artifacts.signing import certify
+from laila.artifacts.signing import certify, verify_signature
 from laila.artifacts.trust import KEY_SIZE, CertifiedKey, unpack_certificates
 from laila.codec import Buffer
 from laila.errors import ArtifactCorrupt, RolledBack
@@ -32,6 +33,22 @@ IN_MEMORY = 16 << 20
 """The size up to which a version is kept in memory. A larger one is in an anonymous file in TMPDIR."""
 CERTIFICATES = "certificates"
 RESTORE_RECORD = "restores/latest"
+_ATTESTED = b"laila version summary 1\n"
+"""Begins the signed message, so that nothing else that a key has signed can pass for it."""
+
+
+class Attestation(NamedTuple):
+    """The rest of a `Version`, and a signature over that and its summary.
+
+    `key` and `certificate` are those of whoever wrote the row, if that is not the artifact's signer, as in a restore.
+    """
+
+    parent: bytes
+    fence: int
+    at: float
+    signature: bytes = b""
+    key: bytes = b""
+    certificate: bytes | None = None
 
 
 class VersionSummary(NamedTuple):
@@ -43,6 +60,7 @@ class VersionSummary(NamedTuple):
     signer: str
     certificate: bytes | None
     plain_files: tuple[str, ...] = ()
+    attestation: Attestation | None = None
 
     @classmethod
     def of(cls, artifact: Artifact) -> VersionSummary:
@@ -70,8 +88,54 @@ class VersionSummary(NamedTuple):
         return summary
 
     def packed(self) -> bytes:
-        fields = self if self.plain_files else self[:-1]  # the last one is optional, and rarely needed
-        return msgspec.msgpack.encode(fields)
+        return msgspec.msgpack.encode(self)
+
+    def attested_version(self, name: str, trust: TrustSet) -> Version | None:
+        """Return the version, if trusted keys have signed both the artifact and this summary of it."""
+        if (attestation := self.attestation) is None:
+            return None
+        writer = bytes.fromhex(self.signer), self.certificate
+        witness = (attestation.key, attestation.certificate) if attestation.key else writer
+        if not all(
+            len(key) == KEY_SIZE and trust.trusts(key, certificate) for key, certificate in {writer, witness}
+        ):
+            return None
+        if not verify_signature(witness[0], attestation.signature, self._message(name, attestation)):
+            return None
+        return self._version(name, attestation)
+
+    def _version(self, name: str, attestation: Attestation) -> Version:
+        return Version(
+            name,
+            self.sequence,
+            attestation.parent.hex(),
+            attestation.fence,
+            attestation.at,
+            (self.certificate or b"").hex(),
+            self.root,
+            plain_files=self.plain_files,
+        )
+
+    def _message(self, name: str, attestation: Attestation) -> bytes:
+        unsigned = self._replace(attestation=attestation._replace(signature=b""))
+        return _ATTESTED + msgspec.msgpack.encode([name, unsigned])
+
+    def attested(self, version: Version | None, signer: Signer) -> VersionSummary:
+        """Return the summary with a signature, unless it cannot describe its artifact's `version` completely."""
+        if version is None:
+            return self
+        attestation = Attestation(bytes.fromhex(version.parent), version.fence, float(version.at))
+        if self._version(version.name, attestation) != version:
+            return self
+        if signer.public_key.hex() != self.signer:
+            attestation = attestation._replace(key=signer.public_key, certificate=signer.certificate)
+        signature = signer.sign(self._message(version.name, attestation))
+        return self._replace(attestation=attestation._replace(signature=signature))
+
+
+def summary_of(artifact: Artifact, signer: Signer) -> bytes:
+    """Return the summary for the row of a verified artifact."""
+    return VersionSummary.of(artifact).attested(artifact.version, signer).packed()
 
 
 def key_of(name: str) -> str:

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import contextlib
 
-from laila.artifacts import Artifact
+from laila.artifacts import Artifact, Version
 from laila.errors import ArtifactError
 from laila.pools.table import ANY_VERSION, Table
 from laila.stores import rows
@@ -34,11 +34,17 @@ class TableGuard:
 
     def accept(self, name: str, floor: HighWaterMark | None, artifact: Artifact) -> None:
         """Record a verified version as seen. Raises RolledBack if it is below `floor`."""
+        self._accept(name, floor, HighWaterMark(artifact.sequence, artifact.root))
+
+    def accept_version(self, name: str, floor: HighWaterMark | None, version: Version) -> None:
+        """Like `accept`, for a version whose content was not read."""
+        self._accept(name, floor, HighWaterMark(version.sequence, version.root))
+
+    def _accept(self, name: str, floor: HighWaterMark | None, version: HighWaterMark) -> None:
         if self._table.info().detects_rollback:
             return
-        version = HighWaterMark(artifact.sequence, artifact.root)
         self._seen.require(name, floor, version, f"{self._table.location}#{name}", self.apply_restore_record)
-        if artifact.version is not None and self._seen.highest(name) != version:
+        if version.sequence > 0 and self._seen.highest(name) != version:
             self.apply_restore_record()
             self._seen.record(name, version)
 

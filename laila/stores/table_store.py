@@ -105,7 +105,16 @@ class TableStore:
         return artifact
 
     def version(self, name: str) -> Version | None:
-        return self.load(name).version
+        floor = None if self._guard is None else self._guard.floor(name)
+        version = None
+        if (summary := self.table.summary(key_of(name))) is not None:
+            with contextlib.suppress(ArtifactCorrupt):
+                version = VersionSummary.parse(name, summary).attested_version(name, self.keys.trust)
+        if version is None:
+            return self.load(name).version  # which also raises the reason, if anything is wrong
+        if self._guard is not None:
+            self._guard.accept_version(name, floor, version)
+        return version
 
     def history(self, name: str) -> tuple[Version, ...]:
         return self.load(name).history
@@ -286,7 +295,7 @@ class TableStore:
         data = rows.signed(version, self.keys.signer)
         try:
             written = self.table.put(
-                key_of(name), row and row.version, data, VersionSummary.of(version).packed()
+                key_of(name), row and row.version, data, rows.summary_of(version, self.keys.signer)
             )
         except LailaError as error:
             if may_have_run(error):

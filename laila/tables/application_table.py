@@ -85,6 +85,9 @@ class ApplicationTable(Table):
     def get(self, keys: Sequence[str], *, values: bool = True) -> list[StoredRow | None]:
         return self._table.get(self._keys(keys), values=values)
 
+    def summary(self, key: str) -> bytes | None:
+        return self._table.summary(self._key(key))
+
     def status_bytes(self, keys: Sequence[str]) -> list[int | None]:
         return self._table.status_bytes(self._keys(keys))
 

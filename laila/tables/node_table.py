@@ -104,6 +104,10 @@ class NodeTable(Table):
             ]
         return rows
 
+    def summary(self, key: str) -> bytes | None:
+        summary: bytes | None = self._call(TableRequest("summary", self._pool, [key]), bytes | None)[0]
+        return summary
+
     def status_bytes(self, keys: Sequence[str]) -> list[int | None]:
         return [
             status_byte

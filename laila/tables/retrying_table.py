@@ -89,6 +89,9 @@ class RetryingTable(Table):
     def get(self, keys: Sequence[str], *, values: bool = True) -> list[StoredRow | None]:
         return self._repeat(partial(self._table.get, keys, values=values))
 
+    def summary(self, key: str) -> bytes | None:
+        return self._repeat(partial(self._table.summary, key))
+
     def status_bytes(self, keys: Sequence[str]) -> list[int | None]:
         return self._repeat(partial(self._table.status_bytes, keys))
 

@@ -22,6 +22,7 @@ from laila.errors import AlreadyPublished
 from laila.maif import load_maif
 from laila.pools import MemoryPool
 from laila.pools.table import ANY_VERSION
+from tests.peering.support import node
 from tests.stores.machines import CombinedSite, Site, artifact_with, command
 
 Output = pytest.CaptureFixture[str]
@@ -279,3 +280,22 @@ def test_a_backup_without_entries_displaces_none_that_has_them(tmp_path: Path) -
         assert command("backup", "create", folder, "--store", f"sqlite:{site.volume}") == 0
         assert site.back_up(folder, "--keep", 1) == 0
     assert len(list(folder.glob("*.backup"))) == 2
+
+
+def test_what_is_too_large_for_a_node_is_named_and_the_rest_is_saved(
+    tmp_path: Path, file: Path, capsys: Output
+) -> None:
+    large = "x" * (3 << 20)
+    with CombinedSite(tmp_path, "sqlite") as site, site.machine("operator"):
+        with site.open() as store, DistributedAgent("worker", site.jobs) as agent:
+            for name, text in [("a", "small"), ("b", large), ("c", "small")]:
+                store.create(name, text)
+                agent.publish_result(name, {"text": text})
+        with node("node", site.accepted, limits=laila.Limits(max_body=2 << 20)) as (policy, listener):
+            policy.memory.extend(site.jobs, "cluster")
+            address = f"laila://127.0.0.1:{listener.port}/cluster"
+            assert command("backup", "create", file, "--store", address, "--json") == 1
+    summary = last_json(capsys)
+    assert (summary["artifacts"], summary["tasks"], sorted(summary["missing"])) == (2, 2, ["b", "tasks/b"])
+    assert "max_body" in summary["missing"]["b"]
+    assert file.exists()

@@ -29,6 +29,7 @@ _KEY_COUNTS = {
     "locks": 0,
     "names": 1,
     "applications": 1,
+    "summary": 1,
     "put": 1,
     "delete": 1,
     "wait": 1,
@@ -105,6 +106,8 @@ class TableRequest(NamedTuple):
                 rows = table.get(self.keys, values=self.do == "get")
                 result = [row and [row.version, row.summary, len(row.value) > 0] for row in rows]
                 values = [row.value for row in rows if row and len(row.value)]
+            case "summary":
+                result = table.summary(self.keys[0])
             case "status_bytes":
                 result = table.status_bytes(self.keys)
             case "names":

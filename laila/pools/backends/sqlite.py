@@ -55,7 +55,10 @@ _UPDATE = (
 )
 _RENAME = "UPDATE records SET name = ?2, lengths = ?3, checksum = ?4, size = ?5, content = ?6 WHERE key = ?1"
 _SELECT = "SELECT lengths, checksum, size, content FROM records WHERE key = ?"
-_PEEK = "SELECT CAST(substr(content, 1, ?) AS BLOB), CAST(size AS INTEGER) FROM records WHERE key = ?"
+_PEEK = (
+    "SELECT CAST(substr(content, 1, ?) AS BLOB), CAST(size AS INTEGER), CAST(substr(lengths, 1, 8) AS BLOB) "
+    "FROM records WHERE key = ?"
+)
 _FINGERPRINT = "SELECT checksum, lengths FROM records WHERE key = ?"
 _EXISTS = "SELECT 1 FROM records WHERE key = ?"
 
@@ -240,7 +243,7 @@ class SqliteBackend(Backend, BatchRemoving, Searchable, Shared, TagListing):
         rows = self._database.read(
             lambda connection: [connection.execute(_PEEK, (PEEK, key)).fetchone() for key in encoded]
         )
-        return [None if row is None else (row[0] or b"", row[1] or 0) for row in rows]
+        return [None if row is None else _peek(*row) for row in rows]
 
     def find(self, keys: Sequence[str]) -> list[bool]:
         encoded = encode_keys(self, keys)
@@ -292,6 +295,11 @@ class SqliteBackend(Backend, BatchRemoving, Searchable, Shared, TagListing):
 
     def close(self) -> None:
         self._database.close()
+
+
+def _peek(beginning: bytes | None, size: int | None, head_length: bytes | None) -> Peek:
+    """Return a row's beginning without the buffers that follow its head. A damaged row may have nulls."""
+    return (beginning or b"")[: int.from_bytes(head_length or b"", "little")], size or 0
 
 
 def _store(connection: sqlite3.Connection, key: bytes, record: Encoded, *, replace: bool) -> None:

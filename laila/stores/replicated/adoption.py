@@ -89,7 +89,7 @@ def _adopt(client: Client, name: str, paths: Sequence[Path], keys: StoreKeys) ->
         data = rows.signed(artifact, keys.signer)
     else:
         data = artifact._file_bytes()
-    ReplicaTable(lambda: client).put(rows.key_of(name), None, data, rows.VersionSummary.of(artifact).packed())
+    ReplicaTable(lambda: client).put(rows.key_of(name), None, data, rows.summary_of(artifact, keys.signer))
     return True
 
 

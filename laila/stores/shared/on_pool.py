@@ -99,7 +99,7 @@ class OnPool:
         return self._versions.names()
 
     def version(self, name: str) -> Version | None:
-        return self.load_cached(name).version
+        return self._versions.version(name)
 
     def history(self, name: str) -> tuple[Version, ...]:
         return self.load_cached(name).history
