@@ -99,6 +99,14 @@ def no_policy_outlives_its_module() -> Iterator[None]:
         policy.close()
 
 
+@pytest.fixture(scope="session", autouse=True)
+def patient_after_interrupts() -> Iterator[None]:
+    """On a busy machine, even a healthy server may be silent for a second."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("laila.system.servers.interrupts.PATIENCE", 60.0)
+        yield
+
+
 @pytest.fixture
 def browser(window: Browser) -> Iterator[Browser]:
     """An empty, light window."""

@@ -61,6 +61,7 @@ from laila.system.forks import unlocked_in_child
 from laila.system.identity import Identity
 from laila.system.keyring import Secret, cluster_keyring
 from laila.system.name_rules import check_name
+from laila.system.servers.interrupts import clean_up
 from laila.tables.opening import Storage, directory_of
 
 if TYPE_CHECKING:
@@ -727,7 +728,7 @@ class DistributedAgent(AgentDirectory):
 
     def __exit__(self, *error: object) -> None:
         if error and isinstance(error[1], BaseException) and not isinstance(error[1], _INTERRUPTIONS):
-            self._release_all(error[1])
+            clean_up(functools.partial(self._release_all, error[1]))
         self.close()
 
     def __repr__(self) -> str:

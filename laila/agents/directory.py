@@ -228,10 +228,10 @@ class AgentDirectory(Closable):
         import asyncio  # importing it costs more than this module, and only this method needs it
 
         pauses = self._pauses(timeout)
-        while (result := await asyncio.to_thread(self._poll_result, task_id)) is None:
-            wait, seconds = await asyncio.to_thread(self._next_change, task_id)
+        while (result := await in_thread(partial(self._poll_result, task_id))) is None:
+            wait, seconds = await in_thread(partial(self._next_change, task_id))
             if pauses.are_over():
-                raise await asyncio.to_thread(self._no_result, task_id, timeout)
+                raise await in_thread(partial(self._no_result, task_id, timeout))
             if not self._storage.is_remote or len(_waiting_coroutines) >= _MAX_WAITING_THREADS:
                 await asyncio.sleep(pauses.next_poll())
                 continue

@@ -40,6 +40,7 @@ from laila.pools.table import ANY_VERSION, StoredRow, Table
 from laila.stores import rows
 from laila.system.clock import SYSTEM, Clock
 from laila.system.name_rules import check_name
+from laila.system.servers.interrupts import clean_up
 from laila.tables.retrying_table import Overwritten, between_calls
 
 log = logging.getLogger("laila.agents")
@@ -94,9 +95,12 @@ class PoolStorage(AgentStorage):
         return None
 
     def close(self, last_writes: Callable[[], None]) -> None:
+        def leave() -> None:
+            last_writes()
+            self._table.close()
+
         self._table.end_waits()  # a signal handler may have interrupted one
-        between_calls(last_writes)
-        between_calls(self._table.close)
+        between_calls(partial(clean_up, leave))
 
 
 @dataclass(frozen=True, slots=True)

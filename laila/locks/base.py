@@ -25,6 +25,7 @@ import threading
 from _thread import LockType, allocate_lock
 from abc import ABC, abstractmethod
 from dataclasses import dataclass, field
+from functools import partial
 from types import EllipsisType, FrameType
 from typing import Any, ClassVar, Self
 
@@ -41,6 +42,7 @@ from laila.locks.callers import (
 from laila.system import forks
 from laila.system.closable import Closable
 from laila.system.name_rules import check_name
+from laila.system.servers.interrupts import clean_up, clean_up_briefly, is_interrupted, note_answer
 
 __all__ = ["Deadline", "Hold", "Holder", "Lock", "LockCapabilities", "LockService", "node_name"]
 
@@ -227,7 +229,7 @@ class Hold(ABC):
         """Release the lock without blocking the event loop. A cancelled call still releases."""
         if not self._released.locked():
             self._unregister()  # a cancelled task may ask again before the release has ended
-            await in_thread(self.release)
+            await in_thread(partial(clean_up_briefly, self.release) if is_interrupted() else self.release)
 
     def _orphan(self) -> None:
         """Mark this copy as lost in a forked child: the parent holds the lock. Sends nothing to the backend."""
@@ -561,8 +563,12 @@ class LockService(Closable):
         if self.closed:
             return
         self.closed = True
+        clean_up(self._release_and_disconnect)
+
+    def _release_and_disconnect(self) -> None:
         for hold in list(self._holds.values()):
             hold.release()
+            note_answer()
         self._disconnect()
 
     def require_open(self) -> None:

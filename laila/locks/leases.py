@@ -22,12 +22,14 @@ import math
 import threading
 from abc import abstractmethod
 from collections.abc import Callable, Iterator
+from functools import partial
 from typing import Any, ClassVar, Protocol
 
 from laila.errors import LockUnavailable
 from laila.locks.base import Deadline, Hold, Lock, LockCapabilities
 from laila.locks.lock_server import ActiveRequests, ServerSettings
 from laila.system.clock import boot_time
+from laila.system.servers.interrupts import clean_up
 
 LEASED = LockCapabilities(leased=True, survives_holder_pause=False)
 VALID_FRACTION = 0.9
@@ -191,7 +193,7 @@ class LeasedHold(Hold):
         return self.lease.remaining
 
     def _unlock(self) -> None:
-        self.service.leases.withdraw(self)
+        clean_up(partial(self.service.leases.withdraw, self))
 
 
 class LeaseBackend(Protocol):

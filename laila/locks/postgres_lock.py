@@ -42,6 +42,7 @@ from laila.locks.callers import holder_record
 from laila.locks.leases import LEASED, RENEWALS_PER_LEASE, Lease, LeaseRenewer
 from laila.locks.lock_server import ActiveRequests, ServerSettings
 from laila.system.clock import boot_time
+from laila.system.servers.interrupts import clean_up
 from laila.system.servers.postgres_schemas import begin_creation, has_lock_table
 from laila.system.servers.postgres_session import (
     LOCK_TIMED_OUT,
@@ -426,6 +427,9 @@ class PostgresHold(Hold):
         return self._socket
 
     def _unlock(self) -> None:
+        clean_up(self._unlock_at_server)
+
+    def _unlock_at_server(self) -> None:
         self._service.probed.discard(self)
         with self._session_lock:  # waits for a query in progress; later ones see the release
             session = self._session

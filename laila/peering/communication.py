@@ -60,6 +60,7 @@ from laila.system.identity import Identity
 from laila.system.keyring import Secret, keyring_of
 from laila.system.mutex import new_mutex
 from laila.system.open_files import leaves_room_for_files
+from laila.system.servers import interrupts
 from laila.version import VERSION
 
 if TYPE_CHECKING:
@@ -360,16 +361,18 @@ class Communication(Completable):
     def stop(self, grace: float | None = None) -> None:
         """Close listeners and dialers immediately, and links after at most `grace` seconds for calls in flight.
 
-        With `grace=None`, links close once this process's own calls have finished, or made no progress for 5 seconds.
+        With `grace=None`, links close once this process's own calls have finished, or made no progress for 5 seconds,
+        or for one after Ctrl-C.
         """
+        patience = interrupts.patience() if interrupts.follows_ctrl_c() else DRAIN_TIMEOUT
         if not self.forked:
             self._server.long_polls.close()
             for failover in self._failovers():
-                failover.close(DRAIN_TIMEOUT if grace is None else grace)
+                failover.close(patience if grace is None else grace)
         for link in list(self._links):
             link.end_long_polls()
         if grace is None:
-            finish_calls(self._links, DRAIN_TIMEOUT)
+            finish_calls(self._links, patience)
         self._closed = True
         if self._reactor is None:
             return

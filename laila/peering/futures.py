@@ -25,6 +25,7 @@ from laila.system.display.progress import Transfer
 from laila.system.display.prompt import Facts
 from laila.system.forks import unlocked_in_child
 from laila.system.mutex import allow_interrupt, new_mutex
+from laila.system.servers.interrupts import note_interrupt
 
 
 class Poller(Protocol):
@@ -164,12 +165,16 @@ class Future(Waitable):
         if self.done:
             return
         deadline = None if timeout is None else time.monotonic() + timeout
-        if progress.VISIBLE:
-            progress.wait(self, self._wait_until, deadline)
-        elif (driver := self.driver) is not None:  # as `_wait_until`, without a call
-            driver.drive(self, deadline)
-        else:
-            self.block(deadline)
+        try:
+            if progress.VISIBLE:
+                progress.wait(self, self._wait_until, deadline)
+            elif (driver := self.driver) is not None:  # as `_wait_until`, without a call
+                driver.drive(self, deadline)
+            else:
+                self.block(deadline)
+        except KeyboardInterrupt:
+            note_interrupt()
+            raise
         if not self.done:
             raise DeadlineExceeded(f"{self.what or 'a call'}: no answer within {timeout} s")
 

@@ -18,6 +18,7 @@ from laila.errors import Closed, LailaError, OutcomeUnknown, QuorumLost, Storage
 from laila.pools.backend import MAYBE_CHANGED, may_have_run
 from laila.pools.lock_queue import LockCall, Reply, Submission
 from laila.pools.table import StoredRow, Table, TableInfo
+from laila.system.servers import interrupts
 
 T = TypeVar("T")
 
@@ -194,7 +195,13 @@ class RetryingTable(Table):
         deferred: list[Callable[[], None]] = []
         try:
             _calls.deferred = deferred
-            return call()
+            result = call()
+        except KeyboardInterrupt:
+            interrupts.note_interrupt()
+            raise
+        else:
+            interrupts.note_answer()
+            return result
         finally:
             _calls.deferred = outer
             for action in deferred:

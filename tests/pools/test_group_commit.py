@@ -9,7 +9,6 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -25,6 +24,7 @@ from laila.peering.limits import Limits
 from laila.peering.verbs import keyed_executor
 from laila.peering.verbs.call_future import CallFuture
 from laila.peering.verbs.memory_api import MemoryApi
+from laila.peering.verbs.worker_threads import WorkerThreads
 from laila.pools import FilesystemPool
 from laila.system.files import syncfs
 from laila.system.files.durable_files import sync_directory
@@ -293,7 +293,7 @@ def test_an_answer_that_fails_does_not_stop_the_others(
 def test_a_put_that_is_interrupted_while_it_begins_a_group_is_stored(
     pool: FilesystemPool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    submit = ThreadPoolExecutor.submit
+    submit = WorkerThreads.submit
 
     def interrupt(*arguments: Any) -> None:
         submit(*arguments)
@@ -301,7 +301,7 @@ def test_a_put_that_is_interrupted_while_it_begins_a_group_is_stored(
 
     with serving(pool) as (node, _):
         with busy(node), monkeypatch.context() as patch:
-            patch.setattr(ThreadPoolExecutor, "submit", interrupt)
+            patch.setattr(WorkerThreads, "submit", interrupt)
             with pytest.raises(KeyboardInterrupt):
                 node.memorize(entries("new")[0], pool_nickname="disk")
         assert node.remember(nickname=KEYS[0], pool_nickname="disk").wait(30).data == "new"
@@ -319,12 +319,16 @@ def test_no_group_passes_by_the_put_of_a_subclass(tmp_path: Path, calls: list[st
 def test_groups_are_committed_when_the_program_ends(
     pool: FilesystemPool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Python's executors take no more calls then."""
+    """The worker threads take no more calls then."""
+
+    def refuse(*arguments: Any) -> None:
+        raise RuntimeError("its worker threads were shut down")
+
     monkeypatch.setattr(keyed_executor, "MAX_GROUP", 10)
     with serving(pool) as (node, _):
         with busy(node):
             futures = [node.memorize(entry, pool_nickname="disk") for entry in entries("new")]
-            node.executor()._lane(pool).workers._executor.shutdown(wait=False)
+            monkeypatch.setattr(WorkerThreads, "submit", refuse)
         FutureGroup(futures).wait(60)
         assert values(pool) == ["new"] * COUNT
 

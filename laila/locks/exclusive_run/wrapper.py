@@ -23,6 +23,7 @@ from laila.errors import LailaError, LockLost, LockTimeout, LockUnavailable
 from laila.locks.base import Deadline, Hold, Lock
 from laila.locks.exclusive_run import guard
 from laila.locks.exclusive_run.guard import KEYBOARD_SIGNALS, POLL_INTERVAL, Job, Outcome, send_message
+from laila.system.servers import interrupts
 
 TOKEN_VARIABLE = "LAILA_LOCK_TOKEN"  # noqa: S105  # the name of a variable
 GRACE_WITHOUT_LEASE = 2.0
@@ -47,6 +48,7 @@ class Wrapper:
 
     def __init__(self, notify: Callable[[str], None]) -> None:
         self._notify = notify
+        self._was_told_to_stop = False
         self._events: queue.SimpleQueue[ReceivedSignal | Hold | BaseException] = queue.SimpleQueue()
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # if it were ignored, no child could be waited for
         collected = {*FORWARDED_SIGNALS, signal.SIGCHLD}
@@ -62,6 +64,8 @@ class Wrapper:
             else:  # macOS does not name the sender
                 number = signal.sigwait(numbers)
                 from_terminal = _is_in_foreground()
+            if number in STOP_SIGNALS and signal.getsignal(number) != signal.SIG_IGN:
+                self._was_told_to_stop = True
             self._events.put(ReceivedSignal(number, from_terminal and number in _TERMINAL_SIGNALS))
 
     def run(self, lock: Lock, command: Sequence[str], timeout: float | None, grace: float | None) -> int:
@@ -88,6 +92,13 @@ class Wrapper:
         # Others see the purpose, so it leaves out the arguments, which may have secrets.
         standby = Standby(lock, Deadline(timeout), grace, command[0].rpartition("/")[2], self._notify)
         threading.Thread(target=self._acquire, args=(standby,), name="laila-standby", daemon=True).start()
+        try:
+            return self._run_once_acquired(lock, command, grace)
+        finally:
+            if self._was_told_to_stop:
+                interrupts.note_interrupt()
+
+    def _run_once_acquired(self, lock: Lock, command: Sequence[str], grace: float) -> int:
         while True:
             event = self._events.get()
             if isinstance(event, Hold):

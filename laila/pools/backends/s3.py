@@ -665,6 +665,7 @@ class S3Backend(Backend, BatchRemoving, Searchable, Served, Shared, Tagged, TagL
             max_threads=MAX_PARALLEL,
             name="laila-s3",
             fail_fast=True,
+            wait_on_interrupt=False,
         )
         return list(results.values())
 

@@ -36,6 +36,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 from laila.errors import BadConfig
 from laila.system import forks
 from laila.system.green_threads import require_poll
+from laila.system.servers import interrupts
 from laila.system.servers.server_address import LOGIN_ADVICE, ServerAddress, UnsuitableServerError
 
 if TYPE_CHECKING:
@@ -321,7 +322,10 @@ class PostgresSession:
                 UnconfirmedError() if self._unconfirmed.is_set() else error, aborted=aborted
             ) from error
         except BaseException:  # such as Ctrl-C
+            began = time.monotonic()
             self._cancel()
+            if time.monotonic() - began >= CANCEL_TIMEOUT:
+                interrupts.note_silence()
             raise
 
     def _send(self, statement: bytes, values: tuple[Value, ...], cached: bool) -> None:

@@ -1,0 +1,118 @@
+"""Lets Ctrl-C end a program at once, even if its server is silent.
+
+On its way out, a program releases its locks and tasks, and each of those calls would wait for the server as long as any
+other. But they only save others the wait for a lease. So after an interrupt they run in a thread, which the program
+waits for only while the server keeps answering. If the program lives on, as a notebook does, that thread finishes them.
+"""
+
+from __future__ import annotations
+
+import math
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextvars import copy_context
+
+PATIENCE = 1.0
+"""Seconds without an answer after which an interrupted program stops waiting for a clean-up."""
+_LATER_FRACTION = 0.2
+"""The part of `PATIENCE` that is left for each further clean-up, once a server was found silent."""
+_RECENT = 5.0
+"""Seconds for which an interrupt, or a silent server, counts as part of the same exit."""
+
+_interrupted_at = -math.inf
+_silent_at = -math.inf
+
+
+class _CleanUp(threading.Thread):
+    def __init__(self, action: Callable[[], object]) -> None:
+        super().__init__(name="laila-clean-up", daemon=True)
+        self._action = action
+        self._caller_context = copy_context()
+        self.answered_at = time.monotonic()
+        self.error: BaseException | None = None
+        self.done = threading.Event()
+
+    def run(self) -> None:
+        try:
+            self._caller_context.run(self._action)
+        except BaseException as error:
+            self.error = error
+        finally:
+            self.done.set()
+
+
+def follows_ctrl_c() -> bool:
+    """Return whether this thread is handling Ctrl-C, or that has just ended a call or the program."""
+    errors = list(_errors_in_handling())
+    if not threading.main_thread().is_alive():
+        errors.append(getattr(sys, "last_value", None))
+    if any(isinstance(error, KeyboardInterrupt) for error in errors):
+        return True
+    return time.monotonic() < _interrupted_at + _RECENT
+
+
+def is_interrupted() -> bool:
+    """Like `follows_ctrl_c`, but `sys.exit` and a cancelled task count too: Ctrl-C often becomes one of them."""
+    if any(not isinstance(error, Exception | GeneratorExit) for error in _errors_in_handling()):
+        return True
+    return follows_ctrl_c()
+
+
+def _errors_in_handling() -> Iterator[object]:
+    error = sys.exception()
+    while error is not None:
+        yield error
+        error = error.__context__
+
+
+def note_interrupt() -> None:
+    """Record that Ctrl-C has ended a call. The program may catch it before it closes anything."""
+    global _interrupted_at
+    _interrupted_at = time.monotonic()
+
+
+def note_silence() -> None:
+    """Record that an interrupted program has waited for a server in vain."""
+    global _silent_at
+    _silent_at = time.monotonic()
+
+
+def note_answer() -> None:
+    """Record that a server has answered this thread."""
+    if isinstance(thread := threading.current_thread(), _CleanUp):
+        thread.answered_at = time.monotonic()
+
+
+def patience() -> float:
+    """Return the seconds for which an interrupted program waits for the next answer."""
+    return PATIENCE * _LATER_FRACTION if time.monotonic() < _silent_at + _RECENT else PATIENCE
+
+
+def clean_up(action: Callable[[], object]) -> None:
+    """Run an action that releases something. After an interrupt, return early if its server is silent."""
+    if is_interrupted():
+        clean_up_briefly(action)
+    else:
+        action()
+
+
+def clean_up_briefly(action: Callable[[], object]) -> None:
+    """Run an action that releases something, and return early if its server is silent."""
+    if isinstance(threading.current_thread(), _CleanUp):
+        action()
+        return
+    thread = _CleanUp(action)
+    try:
+        thread.start()
+    except RuntimeError:  # there are no more threads, or the interpreter is shutting down
+        action()
+        return
+    seconds = patience()
+    while not thread.done.wait(thread.answered_at + seconds - time.monotonic()):
+        if time.monotonic() >= thread.answered_at + seconds:
+            note_silence()
+            return
+    if thread.error is not None:
+        raise thread.error
