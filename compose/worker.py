@@ -31,5 +31,5 @@ if __name__ == "__main__":
     with DistributedAgent(f"{socket.gethostname()}-{os.getpid()}", STORAGE, expiry=EXPIRY) as worker:
         summary = worker.run(work, TASKS)  # SIGTERM frees the task, and ends the program with status 143
     if summary.failed:
-        sys.exit(f"gave up on {summary.failed} tasks; `laila agents` says why")
+        sys.exit(f"gave up on {summary.failed} tasks")  # the log has the command that lists their failures
     print(f"{summary.finished} tasks have a result")

@@ -38,6 +38,7 @@ from laila.agents.wakeups import NameSource, Watch
 from laila.errors import BadName, BadValue, Closed, LailaError, LockLost, StorageError
 from laila.system.display.progress import TerminalLine, on_terminal
 from laila.system.name_rules import check_name
+from laila.system.servers.interrupts import clean_up
 
 if TYPE_CHECKING:
     from laila.agents.agent import DistributedAgent
@@ -271,7 +272,9 @@ class Worker:
         else:
             self._failed += 1
         if status is Status.FAILED:
-            self._warn("task %r was given up; `laila agents` lists its failures", task_id)
+            argument = self._agent._storage.argument
+            listing = "the agent's tasks()" if argument is None else argument.command("agents")
+            self._warn("task %r was given up; %s lists its failures", task_id, listing)
         if self._watched is not None and self._watched[0] == task_id:
             self._unwatch()
 
@@ -305,8 +308,12 @@ class Worker:
                 return
             is_published = self._publish(task_id, {} if result is None else result)
         except BaseException as error:
-            is_task_at_fault = not isinstance(error, KeyboardInterrupt | _Terminated | LailaError)
-            self._release(task_id, error if is_task_at_fault else None)
+            if isinstance(error, KeyboardInterrupt):
+                clean_up(partial(self._release, task_id, None))
+            elif isinstance(error, _Terminated | LailaError):  # not the task's fault either
+                self._release(task_id, None)
+            else:
+                self._release(task_id, error)
             raise
         if is_published:
             self._published += 1
