@@ -18,6 +18,7 @@ import abc
 import math
 import queue
 import random
+import socket
 import sys
 import threading
 import time
@@ -121,15 +122,15 @@ class _Lookups:
     nodes: set[str] = field(default_factory=set)
     error: LabError | None = None
     """The error of the last lookup that failed."""
-    doubt: str = ""
-    """Why the port of the last lookup may be the wrong one."""
+    doubt: Callable[[], str] | None = None
+    """Says why the port of the last lookup may be the wrong one."""
 
 
 _lookups: ContextVar[_Lookups | None] = ContextVar("lookups", default=None)
 
 
 @contextmanager
-def address_lookup(node: str, doubt: str = "") -> Iterator[None]:
+def address_lookup(node: str, doubt: Callable[[], str] | None = None) -> Iterator[None]:
     """Mark a block that looks up a node's address, so that `ObjectClient` can tell when a call has sent nothing.
 
     `doubt` says why the port may be the wrong one. A refused connection then looks like a mistake of the client.
@@ -341,16 +342,23 @@ def involved(error: BaseException) -> Iterator[BaseException]:
                 pending.append(current.__context__)
 
 
-def with_suspicion(result: ClientResult, error: BaseException) -> ClientResult:
-    """Return the result of a call that has raised `error`, and say so if that looks like a mistake in its code."""
+def with_suspicion(
+    result: ClientResult, error: BaseException, explain: Callable[[], str] | None = None
+) -> ClientResult:
+    """Return the result of a call that has raised `error`, and say so if that looks like a mistake in its code.
+
+    `explain` says why a connection may have failed, if the call has not looked up an address.
+    """
     errors = list(involved(error))
-    lookups = _lookups.get()
+    if (lookups := _lookups.get()) and lookups.doubt:
+        explain = lookups.doubt
     doubt = ""
-    if lookups and lookups.doubt and any(isinstance(one, ConnectionError) for one in errors):
-        doubt = f"; {lookups.doubt}"
+    if explain and any(isinstance(one, ConnectionError | socket.gaierror) for one in errors):
+        doubt = explain()
     if not doubt and not is_suspicious(errors):
         return result
-    return replace(result, suspicion=f"{type(error).__name__}: {error}{_location(error)}{doubt}")
+    suspicion = f"{type(error).__name__}: {error}{_location(error)}"
+    return replace(result, suspicion=f"{suspicion}; {doubt}" if doubt else suspicion)
 
 
 def describe_error(error: BaseException) -> str:

@@ -10,10 +10,12 @@ data yet, or that a fault has hit. They get more time, and count only until the 
 
 from __future__ import annotations
 
+import ssl
 import threading
 import time
 from collections.abc import Iterable
 from dataclasses import dataclass, field
+from urllib.error import URLError
 
 from laila.errors import AuthenticationFailed, BadConfig, LabError
 
@@ -36,19 +38,37 @@ _SUSPICIOUS = (
     BadConfig,
     AuthenticationFailed,
 )
-_WRONG_REQUEST = frozenset({400, 401, 403, 404, 405, 415, 422})
+_WRONG_REQUEST = frozenset({400, 401, 403, 404, 405, 411, 415, 422, 501})
 """The HTTP statuses that a repetition of the request does not change."""
+_WRONG_CALL = frozenset({"InvalidURL", "UnsupportedProtocol", "ProgrammingError"})
+"""The names of errors for a wrong URL in http.client and httpx, and for wrong SQL in any driver (PEP 249)."""
+_WRONG_TLS = frozenset({"WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE", "CERTIFICATE_VERIFY_FAILED"})
+"""OpenSSL's reasons for a server that does not use TLS, and for one that the client does not trust."""
 
 
 def is_suspicious(errors: Iterable[BaseException]) -> bool:
     """Whether an exception, given with those that led to it, points to the caller rather than to the system."""
+    errors = list(errors)
+    if any(
+        isinstance(error, ssl.SSLError) and getattr(error, "reason", "") in _WRONG_TLS for error in errors
+    ):
+        return True
     found = False
     for error in errors:
-        if isinstance(error, _SUSPICIOUS) or _http_status(error) in _WRONG_REQUEST:
+        if isinstance(error, _SUSPICIOUS) or _is_wrong_request(error):
             found = True
         elif isinstance(error, OSError):  # the rest may follow from a connection that has failed
             return False
     return found
+
+
+def _is_wrong_request(error: BaseException) -> bool:
+    if _http_status(error) in _WRONG_REQUEST or any(
+        kind.__name__ in _WRONG_CALL for kind in type(error).__mro__
+    ):
+        return True
+    # urllib gives a text as the reason only for a URL that it cannot use.
+    return type(error) is URLError and isinstance(error.reason, str)
 
 
 def _http_status(error: BaseException) -> int | None:

@@ -3,15 +3,23 @@
 from __future__ import annotations
 
 import shlex
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass
+from functools import partial
+from ipaddress import ip_address
 from typing import Protocol
 
+from laila.errors import LabError
 from laila.lab.drivers.base import Driver
+from laila.lab.remote.fault_agent.probes import tcp_sockets
 from laila.lab.run.client import address_lookup
 from laila.lab.run.manual import ManualActions
 from laila.lab.topology import ComposeSpec, KubernetesSpec
+from laila.system.host_port import format_address
 from laila.system.line_channel import Output
+
+_DOCKER_DNS = "127.0.0.11"
+"""The address at which Docker's own resolver listens in each container."""
 
 
 class LabOfNode(Protocol):
@@ -43,23 +51,33 @@ class Nodes(dict[str, "Node"]):
     """The nodes of a lab by name. The KeyError for any other name says which nodes there are, and why."""
 
     def __init__(self, lab: LabOfNode) -> None:
+        self._lab = lab
         self._topology = lab.driver.topology
         super().__init__({name: Node(name, lab) for name in self._topology.names})
 
     def __missing__(self, name: str) -> Node:
         message = f"there is no node {name!r}; the nodes are {', '.join(self)}"
         source = self._topology.source
-        if isinstance(source, KubernetesSpec):
+        if renamed := [node.name for node in self._topology.nodes if node.service == name]:
+            message += f". The service {name} is the node {renamed[0]!r}"
+        elif isinstance(source, KubernetesSpec):
             message += (
                 ". A pod is named after its Deployment or StatefulSet, with a number, and is a node unless "
                 "`selector` or [[nodes]] leaves it out"
             )
         elif isinstance(source, ComposeSpec):
             message += (
-                ". A service is no node if its profile is inactive, if it has no network of its own, if another one "
-                "waits for its end, or if [[nodes]] in a topology file leaves it out (docs/lab/drivers.md)"
+                ". A service is no node if its profile is inactive, if it has no network of its own, if it is a "
+                "one-shot service, or if [[nodes]] in a topology file leaves it out (docs/lab/drivers.md)"
             )
         raise UnknownNode(message)
+
+    def doubt_about_address(self) -> str:
+        """Say why a client cannot reach the applications, if none has asked for an address; otherwise empty."""
+        topology = self._topology
+        if self._lab.ports or topology.source.borrowed or topology.system_names == topology.names:
+            return ""
+        return "a service has an address of its own in each lab, so use self.nodes[NAME].address(PORT)"
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,14 +125,28 @@ class Node:
                 have sent anything, the operation counts as failed instead of unknown.
         """
         self.lab.ports.add((self.name, port))
-        with address_lookup(self.name, self._doubt_about(port)):
+        with address_lookup(self.name, partial(self._doubt_about, port)):
             return self.lab.driver.client_address(self.name, port)
 
     def _doubt_about(self, port: int) -> str:
+        """Say why a connection to this port cannot succeed; empty if the node may just be starting."""
         declared = self.lab.driver.declared_ports(self.name)
-        if not declared or port in declared:
+        if declared and port not in declared:
+            return f"{self.name} declares the port {', '.join(map(str, sorted(declared)))}, and not {port}"
+        listeners = self._listeners()
+        if not listeners or any(own == port and not ip_address(ip).is_loopback for ip, own in listeners):
             return ""
-        return f"{self.name} declares the port {', '.join(map(str, sorted(declared)))}, and not {port}"
+        addresses = ", ".join(format_address(*listener) for listener in listeners)
+        return f"{self.name} listens on {addresses}, and not on 0.0.0.0:{port}"
+
+    def _listeners(self) -> list[tuple[str, int]]:
+        """Return where an application listens, if this machine can tell. A database may open its ports one by one."""
+        driver = self.lab.driver
+        with suppress(LabError):
+            if driver.topology.node(self.name).application and (pid := driver.local_pid(self.name)):
+                sockets = tcp_sockets(listening=True, process=pid)
+                return sorted({(ip, port) for ip, port, *_ in sockets if ip != _DOCKER_DNS})
+        return []
 
     @property
     def state(self) -> str:

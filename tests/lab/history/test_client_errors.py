@@ -5,14 +5,17 @@ from __future__ import annotations
 import math
 import random
 import re
+import ssl
 import sys
 import threading
 from collections.abc import Callable
 from dataclasses import replace
 from email.message import Message
+from http.client import InvalidURL
 from pathlib import Path
 from typing import Any
-from urllib.error import HTTPError
+from urllib.error import HTTPError, URLError
+from urllib.request import urlopen
 
 import pytest
 
@@ -172,8 +175,25 @@ def test_a_likely_mistake_before_any_fault_ends_the_trial_as_one(
         play(tmp_path, lambda workload, client_id: ObjectClient(Raising(error)))
 
 
+@pytest.mark.parametrize("url", ["localhost:8000/orders", "http://localhost:None/"])
+def test_a_url_that_cannot_work_is_suspicious(url: str) -> None:
+    with pytest.raises((URLError, InvalidURL)) as raised:
+        urlopen(url, timeout=30)  # noqa: S310  the scheme is the mistake
+    assert defects.is_suspicious([raised.value])
+
+
+def test_tls_to_a_server_without_it_is_suspicious() -> None:
+    reply = ssl.MemoryBIO()
+    reply.write(b"HTTP/1.0 400 Bad request\r\n\r\n")
+    client = ssl.create_default_context().wrap_bio(reply, ssl.MemoryBIO(), server_hostname="shop")
+    with pytest.raises(ssl.SSLError) as raised:
+        client.do_handshake()
+    assert defects.is_suspicious([URLError(raised.value), raised.value])
+
+
 def test_the_errors_of_a_system_that_is_down_are_not_suspicious() -> None:
     assert not defects.is_suspicious([http_error(503)])
+    assert not defects.is_suspicious([URLError(ConnectionRefusedError())])
     assert not defects.is_suspicious([ValueError("closed file"), ConnectionResetError()])
 
 

@@ -169,10 +169,10 @@ class Probes:
         return {"connections": tcp_sockets(listening=False)}
 
 
-def tcp_sockets(listening: bool) -> list[list[Any]]:
-    """Return the listening or the established TCP sockets, in the form of `Probes.connections`."""
+def tcp_sockets(listening: bool, process: int | str = "thread-self") -> list[list[Any]]:
+    """Return the listening or the established TCP sockets of a process's network, as `Probes.connections` does."""
     sockets = []
-    for file in (Path("/proc/thread-self/net/tcp"), Path("/proc/thread-self/net/tcp6")):
+    for file in (Path(f"/proc/{process}/net/tcp"), Path(f"/proc/{process}/net/tcp6")):
         with contextlib.suppress(OSError):  # a kernel without IPv6
             for line in file.read_text(encoding="ascii").splitlines()[1:]:
                 _, local, remote, state, *_ = line.split()

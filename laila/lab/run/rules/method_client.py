@@ -18,6 +18,7 @@ from laila.lab.checkers.rules import MISTAKE, to_json
 from laila.lab.checkers.verdict import SOMETIMES
 from laila.lab.history.client_errors import in_code
 from laila.lab.run.client import ClientResult, describe_error, fail, involved, ok, unknown, with_suspicion
+from laila.lab.run.node import Nodes
 from laila.lab.run.rules.definition import ClientState, RuleBasedWorkload, current_client
 from laila.lab.workloads.base import Invocation
 
@@ -63,7 +64,7 @@ class MethodClient:
                 state.connected = True
         except Exception as error:  # the operation itself has not begun
             if invocation.op != SETUP:  # which may create what `connect` needs
-                return with_suspicion(fail(describe_error(error)), error)
+                return with_suspicion(fail(describe_error(error)), error, self._doubt)
         method = getattr(workload, invocation.op.removesuffix("()"))
         try:
             returned = self._call(method, **invocation.fields)
@@ -75,9 +76,13 @@ class MethodClient:
             mistake = next((cause for cause in involved(error) if _is_mistake(cause, method)), None)
             if mistake is not None:
                 return unknown(describe_error(mistake) + MISTAKE)
-            return with_suspicion(unknown(describe_error(error)), error)
+            return with_suspicion(unknown(describe_error(error)), error, self._doubt)
         result = returned if isinstance(returned, ClientResult) else ok(returned)
         return result if invocation.key else replace(result, value=to_json(result.value))
+
+    def _doubt(self) -> str:
+        nodes = self._workload.nodes
+        return nodes.doubt_about_address() if isinstance(nodes, Nodes) else ""
 
     def _call(self, function: Callable[..., Any], /, **arguments: Any) -> Any:
         returned = function(**arguments)
