@@ -1,7 +1,11 @@
 """A compose file with laila's nodes and a service of the user's: one lab for both, and a check of laila alone."""
 
 import shutil
+import tarfile
 import urllib.request
+import uuid
+from contextlib import closing
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -9,8 +13,11 @@ import pytest
 import laila
 import laila.locks
 from laila.errors import BadConfig
+from laila.lab.drivers.docker.engine import connect
 from laila.lab.run import defects
-from laila.lab.run.plan import Plan, plan_check
+from laila.lab.run.lab import LabController
+from laila.lab.run.plan import Plan, RunOptions, plan_check
+from laila.system.concurrency import wait_until
 from laila.testing import Lab, RuleBasedWorkload, operation, topologies
 
 pytestmark = [pytest.mark.real, pytest.mark.container]
@@ -26,8 +33,17 @@ services:
       test: [CMD, python3, -Sc, "import socket; socket.create_connection(('localhost', 8000))"]
       interval: 1s
     networks: [peers, default]
-    ports: ["8000"]
+    ports: ["8000", "9000"]
     secrets: [{source: laila_write_credential, target: credential}]
+"""
+ONE_SHOTS = """
+  migrate:
+    image: ${LAILA_IMAGE:-laila-node:dev}
+    entrypoint: [python3, -Sc, ""]
+  seed:
+    image: ${LAILA_IMAGE:-laila-node:dev}
+    entrypoint: [python3, -Sc, "import signal; signal.signal(signal.SIGUSR1, lambda *_: None); signal.pause()"]
+    healthcheck: {disable: true}
 """
 
 
@@ -60,11 +76,18 @@ def test_a_listed_service_that_does_not_run_laila_is_an_application(file):
 
 @pytest.mark.long
 def test_a_test_reaches_its_service_and_the_cluster(file, tmp_path, monkeypatch):
+    file.write_text(COMPOSE + ONE_SHOTS)
     with Lab.start(str(file), out=tmp_path) as lab:
+        seed = lab.nodes["seed"]
+
+        def finish_seed():
+            lab.driver.exec("seed", ["python3", "-Sc", "import os, signal; os.kill(1, signal.SIGUSR1)"])
+            wait_until(lambda: seed.state == "exited", 60, what="the end of seed")
+
         shop = lab.nodes["shop"]
         cluster = lab.cluster
         with pytest.raises(
-            KeyError, match="no node 'sohp'; the nodes are node1, node2, node3, shop. A service is"
+            KeyError, match="no node 'sohp'; the nodes are node1, node2, node3, seed, shop. A service is"
         ):
             lab.nodes["sohp"]
         assert tuple(cluster.nodes) == LAILA_NODES
@@ -94,16 +117,51 @@ def test_a_test_reaches_its_service_and_the_cluster(file, tmp_path, monkeypatch)
                 pass
 
         result = lab.run(
-            "register:pause=0.05", faults="pause@shop:for=0.2+pause@leader:for=0.2", settle=0
+            "register:pause=0.05",
+            faults="pause@shop:for=0.2+pause@leader:for=0.2",
+            settle=0,
+            during=finish_seed,
         ).check()
         paused = {node for fault in result.faults for node in fault["nodes"]}
         assert len(paused) == 2
         assert "shop" in paused
+        lab.controller.restore()
+        assert "seed" not in lab.nodes
 
-        class WrongPort(RuleBasedWorkload):
+        class WrongAddress(RuleBasedWorkload):
+            def __init__(self, address):
+                self.address = address
+
             @operation
             def get(self):
-                urllib.request.urlopen(f"http://{self.nodes['shop'].address(8001)}/", timeout=30).close()
+                urllib.request.urlopen(f"http://{self.address()}/", timeout=30).close()
 
         monkeypatch.setattr(defects, "SUSPICION_GRACE", 0.0)
-        assert "declares the port 8000, and not 8001. This looks like a mistake" in lab.run(WrongPort).error
+        mistakes = {
+            "declares the port 8000, 9000, and not 8001": lambda: shop.address(8001),
+            ":8000, and not on 0.0.0.0:9000": lambda: shop.address(9000),
+            "use self.nodes[NAME].address(PORT)": lambda: "127.0.0.1:1",
+        }
+        for message, address in mistakes.items():
+            assert f"{message}. This looks like a mistake" in lab.run(partial(WrongAddress, address)).error
+
+
+def test_the_image_of_an_application_is_built_for_each_lab(file, tmp_path):
+    image = f"laila-test-shop:{uuid.uuid4().hex[:8]}"
+    (file.parent / "Dockerfile").write_text(f"FROM scratch\nLABEL version={image}\n")
+    file.write_text(
+        f"include: [replicated.yaml]\nservices: {{shop: {{build: ., image: '{image}', command: [x]}}}}"
+    )
+    with closing(connect()) as engine:
+        engine.api.import_image_from_data(bytes(tarfile.RECORDSIZE), *image.split(":"))
+        stale = engine.images.get(image)
+        try:
+            with LabController(topologies.load(str(file)), RunOptions(directory=tmp_path)) as lab:
+                try:
+                    lab.driver.prepare()
+                finally:
+                    lab.driver.remove()
+            assert engine.images.get(image).labels.get("version") == image
+        finally:
+            for identity in {stale.id, engine.images.get(image).id}:
+                engine.images.remove(identity, force=True)

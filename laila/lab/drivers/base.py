@@ -181,6 +181,10 @@ class Driver(abc.ABC):
     def on_loss(self, name: str, fault: str, argv: Sequence[str]) -> None:  # noqa: B027  most machines cannot tell
         """Have a node's machine end a fault with this command if it loses the controller. An empty one cancels that."""
 
+    def has_finished(self, name: str) -> bool:
+        """Whether a node has turned out to be a one-shot service, which has done its work and exited."""
+        return False
+
     def local_pid(self, name: str) -> int:
         """Return the pid of a node's main process if this process can see it in /proc, and otherwise 0."""
         return 0

@@ -97,8 +97,11 @@ class ExitWatch:
     def _restarting(self, node: str) -> bool:
         if any(event.node == node and not event.final and event.back == math.inf for event in self.exits):
             return True
-        exited = self.driver.state(node) is NodeState.EXITED
+        exited = self._has_exited(node)
         return exited and not self.stopped_by_fault(node) and not self.down(node)
+
+    def _has_exited(self, node: str) -> bool:
+        return self.driver.state(node) is NodeState.EXITED and not self.driver.has_finished(node)
 
     def _watch(self, node: str) -> None:
         before = ""
@@ -107,7 +110,7 @@ class ExitWatch:
                 before = ""
                 continue
             try:
-                exited = self.driver.state(node) is NodeState.EXITED
+                exited = self._has_exited(node)
                 started = _started_at(self.driver, node)
             except LabError:
                 continue

@@ -204,6 +204,8 @@ class LabController:
             BadConfig: The plan names an unknown workload, fault or node.
             LabError: The nodes are running and do not support a fault that the plan names.
         """
+        if self._started:
+            self._retire_one_shots()
         options = options or self.options
         seed = self.seed if options is self.options or options.seed is None else options.seed
         plan = plan.for_trial(self.topology, self.nodes)
@@ -301,6 +303,7 @@ class LabController:
         """Heal all faults, and resume or start every node that is not running. Raises LabError on failure."""
         if left := healing.heal_all(self.driver):
             raise LabError(f"could not undo {'; '.join(left)}")
+        self._retire_one_shots()
         for name in self.topology.names:
             self.driver.refresh(name)
             state = self.driver.state(name)
@@ -341,6 +344,11 @@ class LabController:
             extra_nodes=topology.extra_nodes + finished,
             keep_alive=tuple(name for name in topology.keep_alive if name not in names),
         ).prepared(one_shots=topology.preparation.one_shots + tuple(node.service for node in finished))
+
+    def _retire_one_shots(self) -> None:
+        applications = (node.name for node in self.topology.nodes if node.application)
+        if finished := list(filter(self.driver.has_finished, applications)):
+            self.retire(finished)
 
     def make_directory(self, kind: str) -> Path:
         """Create an output directory for something other than a single run."""
@@ -401,6 +409,7 @@ class LabController:
 
         def start(step: Step, context: StepContext) -> str:
             detail = step.run(context)
+            self._retire_one_shots()
             self._started = True
             return detail
 

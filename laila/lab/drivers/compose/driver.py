@@ -140,6 +140,9 @@ class ComposeDriver(Driver):
     def exit_status(self, name: str) -> ExitStatus:
         return self._nodes.exit_status(name)
 
+    def has_finished(self, name: str) -> bool:
+        return isinstance(self._source, OwnedServices) and self._source.has_finished(name)
+
     def main_pid(self, name: str) -> int:
         """Return the pid of a node's main process; 0 if it shares the pid namespace of another container."""
         attrs = self._nodes.get(name).attrs

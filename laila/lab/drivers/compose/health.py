@@ -131,6 +131,11 @@ def run_health_check(container: Any) -> None:
         time.sleep(0 if _health(container).get("Status") == "healthy" else _RECHECK_DELAY)
 
 
+def is_checked(container: Any) -> bool:
+    """Whether a container has a health check, from its service or its image."""
+    return (container.attrs["Config"].get("Healthcheck") or {}).get("Test", ["NONE"])[:1] != ["NONE"]
+
+
 def _health(container: Any) -> dict[str, Any]:
     return container.attrs["State"].get("Health") or {}
 

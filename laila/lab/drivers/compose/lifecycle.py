@@ -118,26 +118,35 @@ class OwnedServices(ContainerSource):
         service = service_of(self._topology, name)
         is_first = name not in self._were_ready
         try:
-            while not self._has_finished(name) and not self._condition_met(service, HEALTHY, began, timeout):
+            while not self.has_finished(name) and not self._condition_met(service, HEALTHY, began, timeout):
                 if is_first and self._failure is not None:
                     raise self._failure
                 time.sleep(POLL_INTERVAL)
                 if name == min(self._never_ready.copy(), default=None):  # one thread watches the ready nodes
                     self._restart_exited(set(self._topology.names) - self._never_ready)
         except LabError as error:
-            if is_first and self._topology.preparation.for_command:
-                self._failure = self._failure or error
-            raise
+            if not self.has_finished(name):
+                if is_first and self._topology.preparation.for_command:
+                    self._failure = self._failure or error
+                raise
         self._never_ready.discard(name)
-        self._were_ready.add(name)
+        if not self.has_finished(name):
+            self._were_ready.add(name)
 
-    def _has_finished(self, name: str) -> bool:
+    def has_finished(self, name: str) -> bool:
         """Whether a node is a one-shot service. A compose file does not say so, unless another waits for it."""
-        if not self._topology.preparation.for_command or name in self._were_ready:
+        is_new = name not in self._were_ready
+        may_finish = self._topology.node(name).application or (
+            is_new and self._topology.preparation.for_command
+        )
+        if not may_finish or name in self._held_down or self._nodes.state(name) is not NodeState.EXITED:
             return False
-        policy = self._project.services[service_of(self._topology, name)].get(compose_file.RESTART, "no")
-        exited = self._nodes.state(name) is NodeState.EXITED
-        return exited and self._nodes.exit_status(name).code == 0 and not compose_file.restarts(policy, 0, 0)
+        service = self._project.services[service_of(self._topology, name)]
+        policy = service.get(compose_file.RESTART, "no")
+        if self._nodes.exit_status(name).code != 0 or compose_file.restarts(policy, 0, 0):
+            return False
+        # Without a health check, a one-shot service counts as ready while it is still at work.
+        return is_new or not (service.get("ports") or health.is_checked(self.find(name)))
 
     def _wait_for_one_shots(self) -> None:
         began = time.monotonic()

@@ -90,22 +90,32 @@ class ComposeProject:
     def _create_containers(self, table: Table) -> None:
         """Have compose create the containers.
 
-        A campaign judges the code, so its images are built again: one that exists may be older than its sources.
+        A campaign and a test of applications judge the code, so its images are built again: one that exists may be
+        older than its sources.
         """
         action = f"create the project {self.name}"
-        preparation = self._topology.preparation
-        if preparation.relayed and not preparation.is_built:
+        if stale := self._services_to_build():
             try:
-                self.run(action, ["create", "--build"], compose_file.CREATE_TIMEOUT)
+                self.run(action, ["build", *stale], compose_file.CREATE_TIMEOUT)
             except LabError as error:
                 if _NO_BASE_IMAGE not in str(error) or self._missing_images(table):
                     raise
                 log.warning(
                     "a base image cannot be pulled, so the images are used as they are; they may be stale"
                 )
-            else:
-                return
         self.run(action, ["create"], compose_file.CREATE_TIMEOUT)
+
+    def _services_to_build(self) -> list[str]:
+        topology = self._topology
+        if topology.preparation.is_built:
+            return []
+        built = [name for name, service in self.services.items() if service.get("build")]
+        if topology.preparation.relayed:
+            return built
+        if topology.system_names == topology.names:
+            return []
+        images = {self.services[service_of(topology, name)]["image"] for name in topology.system_names}
+        return [name for name in built if self.services[name]["image"] not in images]
 
     def run(self, action: str, arguments: Sequence[str], timeout: float) -> None:
         """Run a compose command on this project. Raises LabError with compose's own message.
