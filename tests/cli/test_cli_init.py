@@ -17,6 +17,7 @@ from laila.cli.main import main
 from laila.system.authorities import credential
 from laila.system.files.shipped import COMPOSE
 from laila.system.keyring import Role
+from laila.testing import topologies
 
 SECRETS = [f"laila-cluster/{name}.txt" for name in ("secret", "read-credential", "write-credential")]
 
@@ -70,15 +71,50 @@ def test_an_existing_project_gets_laila_beside_its_files(tmp_path: Path) -> None
     assert own.items() < after.items()
     assert "compose.yaml" not in after, "compose would prefer it to the user's file"
     assert b"-f docker-compose.override.yml -f compose.laila.yaml up" in after["README.laila.md"]
-    assert tomllib.loads(after["lab.toml"].decode())["compose"] == ["compose.laila.yaml"]
-    assert f"# compose = {json.dumps([*list(own)[:2], 'compose.laila.yaml'])}" in after["lab.toml"].decode()
+    assert tomllib.loads(after["lab.toml"].decode())["compose"] == [*list(own)[:2], "compose.laila.yaml"]
+    assert b'mark.lab("compose.tickets.yaml")' in after["test_tickets.py"]
+
+
+@pytest.mark.real
+@pytest.mark.container
+def test_laila_avoids_the_names_of_the_user_whose_services_are_nodes(tmp_path: Path) -> None:
+    service = {"image": "mine", "networks": ["peers"], "volumes": ["node2:/data"]}
+    own = {
+        "services": {"node1": service, "tickets": service},
+        "networks": {"peers": {}},
+        "volumes": {"node2": {}},
+    }
+    (tmp_path / "compose.yaml").write_text(json.dumps(own))
+    assert main(["init", str(tmp_path)]) == 0
+    topology = topologies.load(str(tmp_path / "lab.toml"))
+    assert topology.system_names == ("laila-node1", "laila-node2", "laila-node3")
+    assert set(topology.names[3:]) == {"node1", "tickets", "laila-tickets", "laila-tickets-2"}
+    assert "@laila-tickets.laila-node1.laila-node2.laila-node3" in (tmp_path / "test_tickets.py").read_text()
+
+
+@pytest.mark.real
+@pytest.mark.container
+def test_a_folder_whose_name_compose_cannot_use(tmp_path: Path) -> None:
+    assert main(["init", str(tmp_path / "切符")]) == 0
+    assert "tickets" in topologies.load(str(tmp_path / "切符/lab.toml")).names
+
+
+def test_the_secrets_stay_out_of_images(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    main(["init", str(tmp_path)])
+    patterns = (tmp_path / ".dockerignore").read_text().split()
+    assert {file for pattern in patterns for file in tmp_path.glob(pattern)} == {
+        tmp_path / name for name in SECRETS
+    }
+    assert "Add" not in capsys.readouterr().out
+    (tmp_path / ".dockerignore").write_text("mine")
+    main(["init", str(tmp_path)])
+    assert "Add laila-cluster/*.txt to .dockerignore" in capsys.readouterr().out
 
 
 @pytest.mark.parametrize(
     ("name", "text", "message"),
     [
         ("tickets.py", "mine", "already has tickets.py"),
-        ("compose.yaml", "services:\n  node1:\n    image: mine\n", "already uses the name node1"),
         ("laila-cluster", "a file", "already has laila-cluster"),
     ],
 )
@@ -129,6 +165,8 @@ def test_git_ignores_exactly_the_secrets_and_the_ci_jobs_match_their_schema(tmp_
 
     main(["init", str(tmp_path / "a")])
     main(["init", "--kubernetes", str(tmp_path / "b")])
+    (tmp_path / ".gitignore").write_text("*.whl")
+    (tmp_path / "a/laila-cluster/laila.whl").touch()
     output("git", "init")
     ignored = output("git", "ls-files", "--others", "--ignored", "--exclude-per-directory=.gitignore")
     assert set(ignored.split()) == {f"{folder}/{name}" for folder in "ab" for name in SECRETS}

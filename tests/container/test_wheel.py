@@ -164,4 +164,4 @@ def test_laila_beside_a_compose_file_of_the_user(user: User) -> None:
     user.run(f"echo '{json.dumps(own)}' >docker-compose.yml; laila init; rm laila-cluster/*.txt", "existing")
     assert "1 passed" in user.run("pytest", "existing").stdout
     (user.home / "existing/test_app.py").write_text(OWN_SERVICE)
-    user.run("sed -i '/^compose/d; s/^# compose/compose/' lab.toml; pytest test_app.py", "existing")
+    user.run("pytest test_app.py", "existing")

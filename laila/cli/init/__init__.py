@@ -51,7 +51,11 @@ def init(arguments: argparse.Namespace) -> None:
 
 def _notes(directory: Path, created: list[str]) -> Iterator[str]:
     if project.ADDED_COMPOSE_FILE in created:
-        yield f"The comments in {project.ADDED_COMPOSE_FILE} and lab.toml say how to connect and test your services."
+        yield "A test with the marker lab('lab.toml') has your services as nodes, beside laila's."
+        yield f"The comment in {project.ADDED_COMPOSE_FILE} says how to connect them to the cluster."
+    ignored = directory / ".dockerignore"
+    if ignored.is_file() and project.SECRET_FILES.encode() not in ignored.read_bytes():
+        yield f"Add {project.SECRET_FILES} to .dockerignore, or `COPY . .` puts the secret into your image."
     if not any((directory / project.CLUSTER).glob("*.whl")):
         yield f"The CI job installs laila from {project.WHEEL}; copy the wheel there."
 

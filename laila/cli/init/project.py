@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from importlib import metadata
 from pathlib import Path
@@ -22,7 +22,11 @@ WHEEL = f"{CLUSTER}/laila_kit-{VERSION}-py3-none-any.whl"
 SECRET = f"{CLUSTER}/secret.txt"
 CREDENTIALS = {role: f"{CLUSTER}/{role}-credential.txt" for role in ("read", "write")}
 ADDED_COMPOSE_FILE = "compose.laila.yaml"
-"""The compose file in a folder that has one of the user's."""
+"""The compose file that adds laila to the user's."""
+EXAMPLE_COMPOSE_FILE = "compose.tickets.yaml"
+"""The nodes and the example service, in a folder that has a compose file of the user's."""
+SECRET_FILES = f"{CLUSTER}/*.txt"
+"""The line of .dockerignore that keeps the secret and the credentials out of images."""
 IGNORE_FILE = f"{CLUSTER}/.gitignore"
 """The last of a project's files to be written, so a folder that has it is complete but for the secrets."""
 
@@ -33,7 +37,6 @@ _COMPOSE_NAMES = ("compose.yaml", "compose.yml", "docker-compose.yml", "docker-c
 _OVERRIDE_NAMES = [
     f"{stem}.override.{end}" for stem in ("compose", "docker-compose") for end in ("yml", "yaml")
 ]
-_OUR_KEYS = re.compile(r"^[ \t]+[\"']?(tickets|node[123]|peers)[\"']?:", re.MULTILINE)
 _NODES_HEADER = """\
 # laila's three nodes, each with a replica of the pool `cluster` on a volume of its own.
 #
@@ -52,10 +55,6 @@ class Platform:
     """The extras of laila-kit that the test needs."""
     modules: tuple[str, ...]
     """The modules by which an installation of those extras and pytest is recognized."""
-    nodes: tuple[str, ...]
-    """The names of laila's nodes in the lab."""
-    copies: tuple[str, str]
-    """The names of the service's copies in the lab."""
     load_images: tuple[str, ...] = ()
     """The commands that must run before the first test."""
 
@@ -64,15 +63,11 @@ COMPOSE = Platform(
     "compose",
     extras="lab",
     modules=("pytest", "docker", "h11"),
-    nodes=("node1", "node2", "node3"),
-    copies=("tickets", "tickets-2"),
 )
 KUBERNETES = Platform(
     "kubernetes",
     extras="lab,kubernetes",
     modules=(*COMPOSE.modules, "kubernetes"),
-    nodes=("laila-0", "laila-1", "laila-2"),
-    copies=("tickets-0", "tickets-1"),
     load_images=(
         "laila lab image node && laila lab image faults",
         f"kind load docker-image {_IMAGE} laila-faults:{TAG}",
@@ -98,56 +93,87 @@ def files(directory: Path, platform: Platform) -> dict[str, bytes]:
         "TAG": TAG,
         "WHEEL": WHEEL,
         "EXTRAS": platform.extras,
-        "FIRST_COPY": platform.copies[0],
-        "SECOND_COPY": platform.copies[1],
-        "NODES": ".".join(platform.nodes),
+        "TOPOLOGY": "lab.toml",
+        "TOPOLOGY_COMMENT": "every service in it is one of the nodes",
+        "ADDED_ROW": "",
     }
     texts = _compose_files(directory, values) if platform is COMPOSE else _kubernetes_files(values)
     texts["tickets.py"] = _render("tickets.py", values)
-    texts["test_tickets.py"] = _render("test_tickets.py", values)
     if (directory / "README.md").exists() and not _has(directory / "README.md", texts["README.md"]):
         texts["README.laila.md"] = texts.pop("README.md")
     if not (directory / ".gitignore").exists():
         texts[".gitignore"] = "__pycache__/\n.venv/\nlab-runs/\n"
+    if not (directory / ".dockerignore").exists():
+        texts[".dockerignore"] = f"{SECRET_FILES}\nlab-runs\n"
     contents = {name: text.encode() for name, text in texts.items()}
     if wheel := _installed_wheel():
         contents[WHEEL] = wheel.read_bytes()
-    contents[IGNORE_FILE] = b"*secret*.txt\n*-credential.txt\n"
+    # The CI job needs the wheel, which many projects ignore.
+    contents[IGNORE_FILE] = b"*secret*.txt\n*-credential.txt\n!*.whl\n"
     return contents
 
 
 def _compose_files(directory: Path, common: Mapping[str, str]) -> dict[str, str]:
-    header = "# Your services, beside laila's nodes."
-    own = _users_compose_files(directory, _render("compose/compose.yaml", {**common, "HEADER": header}))
-    name = "compose.yaml"
-    compose = "docker compose"
-    with_own_services = ""
-    if own:
-        name = ADDED_COMPOSE_FILE
-        compose += "".join(f" -f {file}" for file in (*own, name))
-        # The user decides when tests start the other services, because those may mount directories with real data.
-        with_own_services = (
-            "# To test your services too, use the next line instead. They use the real directories that they mount.\n"
-            f"# compose = {json.dumps([*own, name])}"
-        )
-        header = (
-            f"# Adds laila's nodes and an example service to {own[0]}:\n#\n#   {compose} up\n#\n"
-            "# To connect your own service, name it below with the networks, secrets and environment of `tickets`."
-        )
+    # Compose names a project after the ASCII letters and digits in its folder's name, and fails if there are none.
+    has_name = re.search("[A-Za-z0-9]", directory.resolve().name)
     values = {
         **common,
-        "HEADER": header,
-        "COMPOSE": compose,
-        "COMPOSE_FILE": name,
-        "WITH_OWN_SERVICES": with_own_services,
-        "SERVICE_FILES": f"`{name}`",
+        **_service_names("tickets"),
+        "PROJECT_NAME": "" if has_name else "name: tickets",
+        "NODES": "node1.node2.node3",
+        "HEADER": "# Your services, beside laila's nodes.",
+        "COMPOSE": "docker compose",
+        "COMPOSE_FILES": '["compose.yaml"]',
+        "SERVICE_FILES": "`compose.yaml`",
         "SETUP_STEPS": "",
     }
+    ours = _render("compose/compose.yaml", values)
+    if own := _users_compose_files(directory, ours):
+        return _files_beside(directory, own, values)
     return {
-        name: _render("compose/compose.yaml", values),
+        "compose.yaml": ours,
         f"{CLUSTER}/compose.yaml": _nodes_compose_file(),
         **_described(COMPOSE, values),
     }
+
+
+def _files_beside(directory: Path, own: Sequence[str], common: Mapping[str, str]) -> dict[str, str]:
+    """Return the files for a folder that has compose files of the user's.
+
+    The example's test starts none of their services, which may be slow to build, or need a login or a real server.
+    """
+    users_text = "\n".join((directory / name).read_text(encoding="utf-8", errors="replace") for name in own)
+
+    def is_taken(pattern: str) -> bool:
+        """Whether the user's files may define such a name. Compose would merge two definitions, or refuse them."""
+        return bool(re.search(rf"(?<![\w.-])(?:{pattern})[\"']?:(?!\w)", users_text))
+
+    all_files = [*own, ADDED_COMPOSE_FILE]
+    values = {
+        **common,
+        **_service_names("laila-tickets" if is_taken("tickets(-2)?") else "tickets"),
+        "HEADER": "# An example service, beside laila's nodes.",
+        "COMPOSE": "docker compose" + "".join(f" -f {name}" for name in all_files),
+        "COMPOSE_FILES": json.dumps(all_files),
+        "EXAMPLE_FILE": EXAMPLE_COMPOSE_FILE,
+        "SERVICE_FILES": f"`{EXAMPLE_COMPOSE_FILE}`",
+        "ADDED_ROW": f"| `{ADDED_COMPOSE_FILE}` | adds laila to your compose files, and connects your services |",
+        "TOPOLOGY": EXAMPLE_COMPOSE_FILE,
+        "TOPOLOGY_COMMENT": 'with "lab.toml", your own services are nodes too',
+    }
+    texts = {
+        ADDED_COMPOSE_FILE: _render("compose/added.yaml", values),
+        EXAMPLE_COMPOSE_FILE: _render("compose/compose.yaml", values),
+        f"{CLUSTER}/compose.yaml": _nodes_compose_file(),
+        **_described(COMPOSE, values),
+    }
+    for pattern in filter(is_taken, ("node[123]", "peers")):
+        texts = {name: re.sub(rf"\b{pattern}\b", r"laila-\g<0>", text) for name, text in texts.items()}
+    return texts
+
+
+def _service_names(service: str) -> dict[str, str]:
+    return {"SERVICE": service, "FIRST_COPY": service, "SECOND_COPY": f"{service}-2"}
 
 
 def _users_compose_files(directory: Path, ours: str) -> list[str]:
@@ -156,15 +182,7 @@ def _users_compose_files(directory: Path, ours: str) -> list[str]:
     if not main or _has(directory / main[0], ours):
         return []
     overrides = [name for name in _OVERRIDE_NAMES if (directory / name).is_file()]
-    names = [main[0], *overrides[:1]]
-    for name in names:
-        # Compose would merge the two definitions, or refuse them.
-        if taken := _OUR_KEYS.search((directory / name).read_text(encoding="utf-8", errors="replace")):
-            raise BadConfig(
-                f"{directory / name} already uses the name {taken[1]}, which laila's files need; nothing was written. "
-                "Run `laila init` in a new folder, and copy what you need"
-            )
-    return names
+    return [main[0], *overrides[:1]]
 
 
 def _nodes_compose_file() -> str:
@@ -181,6 +199,9 @@ def _kubernetes_files(common: Mapping[str, str]) -> dict[str, str]:
     steps = ("kind create cluster", *KUBERNETES.load_images)
     values = {
         **common,
+        "NODES": "laila-0.laila-1.laila-2",
+        "FIRST_COPY": "tickets-0",
+        "SECOND_COPY": "tickets-1",
         "SERVICE_FILES": "`tickets.yaml`, `kustomization.yaml`",
         "LOAD_IMAGES": "\n".join(KUBERNETES.load_images),
         "SETUP_STEPS": "\n".join(f"      - run: {step}" for step in steps),
@@ -196,13 +217,14 @@ def _kubernetes_files(common: Mapping[str, str]) -> dict[str, str]:
 
 
 def _described(platform: Platform, values: Mapping[str, str]) -> dict[str, str]:
-    """Return the files that say how a platform's files are run: the topology, the CI job and the README."""
+    """Return the files that say how a platform's files are run: the topology, the test, the CI job and the README."""
     sections = {
         "PREPARE": _render(f"{platform.name}/prepare.md", values).strip(),
         "DEPLOY": _render(f"{platform.name}/deploy.md", values).strip(),
     }
     return {
         "lab.toml": _render(f"{platform.name}/lab.toml", values),
+        "test_tickets.py": _render("test_tickets.py", values),
         ".github/workflows/laila.yml": _render("workflow.yml", values),
         "README.md": _render("README.md", {**values, **sections}),
     }

@@ -28,7 +28,7 @@ class Buyers(RuleBasedWorkload):
             seen.add(ticket)
 
 
-@pytest.mark.lab("lab.toml")
+@pytest.mark.lab("@TOPOLOGY@")  # @TOPOLOGY_COMMENT@
 def test_no_ticket_is_sold_twice(lab):
     # One copy of the service and all of laila's nodes die at once, and start again a second later.
     lab.run(Buyers, faults="kill:for=1@@FIRST_COPY@.@NODES@", settle=1).check()

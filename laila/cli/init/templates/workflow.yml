@@ -23,7 +23,7 @@ jobs:
       - run: pip install './@WHEEL@[@EXTRAS@]' pytest
 @SETUP_STEPS@
       - run: pytest test_tickets.py
-      - run: laila lab check lab.toml
+      - run: laila lab check @TOPOLOGY@
       - uses: actions/upload-artifact@v4
         if: failure()
         with:

@@ -1,8 +1,9 @@
 @HEADER@
+@PROJECT_NAME@
 include: [laila-cluster/compose.yaml] # laila's three nodes, their network `peers`, and the credentials
 
 services:
-  tickets:
+  @SERVICE@:
     # For a service with an image of its own, replace these three lines with `build` or `image`.
     image: ${LAILA_IMAGE:-@IMAGE@}
     entrypoint: [python3, /app/tickets.py]

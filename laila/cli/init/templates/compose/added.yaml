@@ -1,0 +1,16 @@
+# Adds laila to your services:
+#
+#   @COMPOSE@ up
+include: [@EXAMPLE_FILE@] # without the example service: [laila-cluster/compose.yaml]
+
+# To connect a service of yours, name it here. Its other settings stay as they are in your files.
+#
+# services:
+#   your-service:
+#     networks: [peers, default] # omit `default` if your files name its networks
+#     secrets: [{source: laila_write_credential, target: laila_secret}] # or laila_read_credential
+#     environment:
+#       LAILA_NODE: laila:7400
+#       LAILA_LOCKS: laila://node1:7400,node2:7400,node3:7400/cluster
+#       LAILA_SECRET_FILE: /run/secrets/laila_secret
+#       LAILA_STATE_DIR: /tmp/state
