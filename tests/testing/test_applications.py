@@ -28,7 +28,7 @@ include: [replicated.yaml]
 services:
   shop:
     image: ${LAILA_IMAGE:-laila-node:dev}
-    entrypoint: [python3, -m, http.server, "8000", --directory, /run/secrets]
+    entrypoint: [python3, -m, http.server, "8000", --bind, 0.0.0.0, --directory, /run/secrets]
     healthcheck:
       test: [CMD, python3, -Sc, "import socket; socket.create_connection(('localhost', 8000))"]
       interval: 1s
@@ -139,7 +139,7 @@ def test_a_test_reaches_its_service_and_the_cluster(file, tmp_path, monkeypatch)
         monkeypatch.setattr(defects, "SUSPICION_GRACE", 0.0)
         mistakes = {
             "declares the port 8000, 9000, and not 8001": lambda: shop.address(8001),
-            ":8000, and not on 0.0.0.0:9000": lambda: shop.address(9000),
+            "listens on 0.0.0.0:8000, and not on 0.0.0.0:9000": lambda: shop.address(9000),
             "use self.nodes[NAME].address(PORT)": lambda: "127.0.0.1:1",
         }
         for message, address in mistakes.items():

@@ -18,8 +18,8 @@ from laila.lab.topology import ComposeSpec, KubernetesSpec
 from laila.system.host_port import format_address
 from laila.system.line_channel import Output
 
-_DOCKER_DNS = "127.0.0.11"
-"""The address at which Docker's own resolver listens in each container."""
+_FIRST_EPHEMERAL_PORT = 32768
+"""Docker's resolver and the lab's own agents listen in a node's network too, on this port or a higher one."""
 
 
 class LabOfNode(Protocol):
@@ -133,7 +133,7 @@ class Node:
         declared = self.lab.driver.declared_ports(self.name)
         if declared and port not in declared:
             return f"{self.name} declares the port {', '.join(map(str, sorted(declared)))}, and not {port}"
-        listeners = self._listeners()
+        listeners = [(ip, own) for ip, own in self._listeners() if own == port or own < _FIRST_EPHEMERAL_PORT]
         if not listeners or any(own == port and not ip_address(ip).is_loopback for ip, own in listeners):
             return ""
         addresses = ", ".join(format_address(*listener) for listener in listeners)
@@ -145,7 +145,7 @@ class Node:
         with suppress(LabError):
             if driver.topology.node(self.name).application and (pid := driver.local_pid(self.name)):
                 sockets = tcp_sockets(listening=True, process=pid)
-                return sorted({(ip, port) for ip, port, *_ in sockets if ip != _DOCKER_DNS})
+                return sorted({(ip, port) for ip, port, *_ in sockets})
         return []
 
     @property

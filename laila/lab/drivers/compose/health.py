@@ -133,7 +133,8 @@ def run_health_check(container: Any) -> None:
 
 def is_checked(container: Any) -> bool:
     """Whether a container has a health check, from its service or its image."""
-    return (container.attrs["Config"].get("Healthcheck") or {}).get("Test", ["NONE"])[:1] != ["NONE"]
+    test: list[str] = (container.attrs["Config"].get("Healthcheck") or {}).get("Test") or ["NONE"]
+    return test[0] != "NONE"
 
 
 def _health(container: Any) -> dict[str, Any]:
