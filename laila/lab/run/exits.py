@@ -47,6 +47,8 @@ class ExitWatch:
     ready: Callable[[str], None] = lambda node: None
     """Waits until a restarted node works. Raises LabError."""
     exits: list[Exit] = field(default_factory=list)
+    finished: set[str] = field(default_factory=set)
+    """The one-shot services that have done their work. Their exits are expected."""
     _over: threading.Event = field(default_factory=threading.Event)
 
     def watching(self) -> AbstractContextManager[None]:
@@ -101,7 +103,12 @@ class ExitWatch:
         return exited and not self.stopped_by_fault(node) and not self.down(node)
 
     def _has_exited(self, node: str) -> bool:
-        return self.driver.state(node) is NodeState.EXITED and not self.driver.has_finished(node)
+        if self.driver.state(node) is not NodeState.EXITED:
+            return False
+        if self.driver.has_finished(node):
+            self.finished.add(node)
+            return False
+        return True
 
     def _watch(self, node: str) -> None:
         before = ""

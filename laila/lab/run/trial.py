@@ -16,7 +16,6 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, suppress
 from dataclasses import KW_ONLY, dataclass, field, replace
-from itertools import filterfalse
 from typing import Any, NamedTuple
 
 from laila.errors import LabError
@@ -356,7 +355,9 @@ class Trial:
                 self._recover("the manual actions", ())
             while self.turns and (done < len(self.turns) or time.monotonic() - began < self.plan.seconds):
                 self.exits.settle(self.progress_timeout)
-                self.context.names = tuple(filterfalse(self.context.driver.has_finished, self.context.names))
+                self.context.names = tuple(
+                    name for name in self.context.names if name not in self.exits.finished
+                )
                 turn = self.turns[done % len(self.turns)]
                 done += 1
                 self._turn(

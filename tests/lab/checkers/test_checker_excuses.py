@@ -23,6 +23,7 @@ from laila.lab.checkers.wing_gong import Bounds
 from laila.lab.report.result import RunResult, StepResult
 from laila.lab.run import trial_steps as trials
 from laila.lab.run.client import ClientResult, ObjectClient
+from laila.lab.topology import NodeSpec
 from laila.lab.workloads.base import ClientId, Invocation
 from laila.testing import Lab, Node, ok
 from tests.support.compose_projects import IMAGE, need_engine
@@ -38,7 +39,10 @@ def reach(name: str, port: int) -> str:
 
 
 LAB: Any = SimpleNamespace(
-    ports=set(), driver=SimpleNamespace(client_address=reach, declared_ports=lambda name: ())
+    ports=set(),
+    driver=SimpleNamespace(
+        client_address=reach, declared_ports=lambda name: (), topology=SimpleNamespace(node=NodeSpec)
+    ),
 )
 UP, DOWN = (Node(name, LAB) for name in ("up", "down"))
 

@@ -26,9 +26,13 @@ class Nodes:
         self.states = dict.fromkeys(self.topology.names, NodeState.RUNNING)
         self.lives = dict.fromkeys(self.topology.names, 1)
         self.policy = True
+        self.one_shots: set[str] = set()
 
     def state(self, name: str) -> NodeState:
         return self.states[name]
+
+    def has_finished(self, name: str) -> bool:
+        return name in self.one_shots
 
     def require(self, capability: type) -> object:
         assert capability is Restarts
@@ -96,6 +100,15 @@ def test_the_next_fault_waits_for_a_node_that_is_being_restarted(nodes: Nodes, w
     nodes.states["east"] = NodeState.EXITED
     found.settle(30)
     assert found.down("east")
+
+
+def test_the_end_of_a_one_shot_service_is_expected(nodes: Nodes, watch: Callable[..., ExitWatch]) -> None:
+    nodes.one_shots.add("west")
+    nodes.states["west"] = NodeState.EXITED
+    found = watch()
+    found.settle(60)
+    assert found.finished == {"west"}
+    assert not found.exits
 
 
 def test_a_node_without_a_policy_stays_down(nodes: Nodes, watch: Any) -> None:

@@ -42,6 +42,9 @@ class Nodes:
         self.values: dict[str, Any] = {}
         self.lock = threading.Lock()
 
+    def has_finished(self, name: str) -> bool:
+        return False
+
     def state(self, name: str) -> NodeState:
         return NodeState.EXITED if name in self.dead else NodeState.RUNNING
 
