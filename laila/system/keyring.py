@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import contextlib
 import hmac
+import math
 import os
 import stat
 import threading
@@ -92,10 +93,10 @@ class ReloadingKeyring(Keyring):
     """A keyring made of secrets and of files that contain some. Raises BadConfig and WeakSecret.
 
     The files are read again when the keyring is used, so it needs no thread and works after a fork. While one of them
-    is unusable, the keyring keeps what it had, and `error` says why.
+    is unusable, the keyring keeps what it had, and `error` says why. `known` is what it has before the first read.
     """
 
-    def __init__(self, sources: Sequence[str | Path]) -> None:
+    def __init__(self, sources: Sequence[str | Path], known: Sequence[str] = ()) -> None:
         self._sources = tuple(source.absolute() if isinstance(source, Path) else source for source in sources)
         self.files = tuple(source for source in self._sources if isinstance(source, Path))
         self.versions = file_versions(self.files)
@@ -103,9 +104,14 @@ class ReloadingKeyring(Keyring):
         self._seen = self.versions
         self.error: str | None = None
         self._lock = unlocked_in_child(threading.Lock())
-        self._read_at = time.monotonic()
-        super().__init__(self._read())
-        self._reloads = bool(self.files) and None not in self.versions  # a pipe can be read only once
+        if known:
+            super().__init__(known)
+            self._read_at = -math.inf
+            self._reloads = True
+        else:
+            self._read_at = time.monotonic()
+            super().__init__(self._read())
+            self._reloads = bool(self.files) and None not in self.versions  # a pipe can be read only once
 
     @property
     def secrets(self) -> tuple[str, ...]:
@@ -122,6 +128,12 @@ class ReloadingKeyring(Keyring):
 
     def __reduce__(self) -> tuple[Any, ...]:
         return Keyring, (self.secrets,)  # the process that gets the copy may not have the files
+
+    def reduce_for_child(self) -> tuple[Any, ...]:
+        """Like `__reduce__`, for a process that sees the same files. Its copy follows them too."""
+        if not self._reloads:
+            return self.__reduce__()
+        return ReloadingKeyring, (self._sources, self.secrets)
 
     def _read(self) -> list[str]:
         secrets: list[str] = []

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import shutil
+import subprocess
+import sys
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -12,11 +15,13 @@ import pytest
 from laila import DistributedAgent, Policy, ReplicatedPool, SharedArtifactStore, constant
 from laila.cli.secret.report import fingerprints
 from laila.errors import AuthenticationFailed, UntrustedSigner
+from laila.pools import SqlitePool
 from laila.system.identity import Identity
 from laila.system.keyring import Keyring, Secret
 from laila.system.secret import new_secret, read_secret, read_secrets
 from tests.node.replicated_nodes import content, open_store, places, text
 from tests.node.writers import writing
+from tests.support.forked import Forked
 from tests.support.running_nodes import Nodes, Running, laila
 from tests.support.waiting import wait_until
 
@@ -181,3 +186,33 @@ def test_a_node_without_replicas_certifies_the_signers_in_its_pools(nodes: Nodes
     rotate([node])
     with DistributedAgent("new", address, secret=read_secret(nodes.secret_file)) as agent:
         assert agent.get_result("task")["result"] == {"answer": 42}
+
+
+BUSY_WORKER = """
+import ctypes, pathlib, sys
+from laila import DistributedAgent
+from laila.agents import leases
+
+leases.MAX_EXPIRIES = 10_000
+agent = DistributedAgent("busy", sys.argv[1], secret=pathlib.Path(sys.argv[2]), expiry=0.5).start_heartbeat()
+assert agent.claim_task("task")
+ctypes.PyDLL(None).dprintf(1, b"claimed\\n")
+ctypes.PyDLL(None).pause()
+"""
+
+
+@pytest.mark.linux
+def test_the_keeper_of_a_worker_that_holds_the_gil_follows_its_secret_file(
+    nodes: Nodes, tmp_path: Path
+) -> None:
+    node = nodes.node("n0", "--pools", f"cluster=sqlite:{tmp_path}/pool").start().ready()
+    command = [sys.executable, "-c", BUSY_WORKER, f"laila://{node.address}/cluster", str(nodes.secret_file)]
+    with Forked(command, stdout=subprocess.PIPE) as worker, contextlib.ExitStack() as stack:
+        stack.callback(worker.kill)
+        assert worker.stdout.readline()
+        nodes.file("secret", new_secret())
+        wait_until(lambda: "secrets reloaded" in node.log_text(), "the node drops the old secret")
+        with SqlitePool(tmp_path / "pool") as pool:
+            (lease,) = pool.table.names("kept")
+            for _ in range(5):  # a renewal may have been under way
+                assert pool.table.next_change(f"kept/{lease}")(30)

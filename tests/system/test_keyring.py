@@ -62,6 +62,15 @@ def test_only_the_secret_of_the_environment_follows_its_files(
 
 
 @pytest.mark.usefixtures("file")
+def test_the_copy_for_a_child_starts_without_its_file_and_then_follows_it(file: Path) -> None:
+    create, arguments = keyring.ReloadingKeyring([file]).reduce_for_child()
+    file.unlink()
+    copy = create(*arguments)
+    assert copy.own == OLD
+    file.write_text(NEW)
+    assert copy.own == NEW
+
+
 def test_a_pipe_is_read_once(caplog: pytest.LogCaptureFixture) -> None:
     reading, writing = os.pipe()
     os.write(writing, OLD.encode())

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import io
 import logging
 import math
 import os
@@ -16,8 +17,10 @@ import time
 import weakref
 from collections.abc import Callable
 from pathlib import Path
+from typing import Any
 
 from laila.system.forks import connected, unlocked_in_child
+from laila.system.keyring import ReloadingKeyring
 
 log = logging.getLogger("laila.keeper")
 _PROGRAM = Path(__file__).with_name("program.py")
@@ -44,7 +47,7 @@ class Keeper:
 
     def report(self, renewed_at: float, renewal: Callable[[], object]) -> None:
         """Note a renewal that began at this monotonic time. `renewal` makes another one, and must be picklable."""
-        self._report = f"{renewed_at} {pickle.dumps(renewal).hex()}\n".encode()
+        self._report = f"{renewed_at} {_pickled(renewal).hex()}\n".encode()
         if (channel := self._socket) is None or not self._is_ready:
             return
         try:
@@ -125,6 +128,19 @@ class Keeper:
             )
         finally:
             signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+
+
+class _Pickler(pickle.Pickler):
+    """Lets the keeper follow a rotation of the secret by itself: a worker that holds the GIL could not pass it on."""
+
+    def reducer_override(self, value: object) -> Any:
+        return value.reduce_for_child() if isinstance(value, ReloadingKeyring) else NotImplemented
+
+
+def _pickled(renewal: Callable[[], object]) -> bytes:
+    data = io.BytesIO()
+    _Pickler(data).dump(renewal)
+    return data.getvalue()
 
 
 def _reap(pid: int) -> None:
