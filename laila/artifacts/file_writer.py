@@ -27,7 +27,7 @@ from typing import Any
 from laila.artifacts import layout
 from laila.artifacts.canonical import MAX_ALL_METADATA, MerkleTree, content_hash
 from laila.artifacts.contents import PendingBlock, check_size
-from laila.artifacts.input_buffer import READ_UP_TO, InputBuffer, private_map
+from laila.artifacts.input_buffer import READ_UP_TO, InputBuffer
 from laila.artifacts.layout import FILE_HEADER, FOOTER, NO_HASH, NO_SIGNATURE, Block, FileHeader
 from laila.artifacts.provenance import Chain, sign_again
 from laila.artifacts.reading import MAX_PROVENANCE, SECURITY_CERTIFICATE, ParsedFile
@@ -37,6 +37,7 @@ from laila.errors import ArtifactCorrupt, BadValue
 from laila.system import buffers
 from laila.system.files import staging
 from laila.system.files.durable_files import TEMPORARY, fsync, hand_over, reported, sync_directory
+from laila.system.files.maps import map_file
 from laila.system.files.mounts import mount_of
 
 LARGE_BLOCK = 1 << 20
@@ -113,7 +114,7 @@ class FileOutput:
             return None
         with reported(f"map {self._temporary}"):
             size = os.fstat(self._descriptor).st_size
-            return InputBuffer(private_map(self._descriptor, size), str(self.path))
+            return InputBuffer(map_file(self._descriptor, size), str(self.path))
 
     def source(self) -> InputBuffer:
         """The written bytes, read through the open descriptor: another process may soon replace the file at `path`.
@@ -123,9 +124,7 @@ class FileOutput:
         with reported(f"read {self._temporary} back"):
             size = os.fstat(self._descriptor).st_size
             if self.signs_in_place and size > self._read_up_to:
-                return InputBuffer(
-                    private_map(self._descriptor, size), str(self.path), os.dup(self._descriptor)
-                )
+                return InputBuffer(map_file(self._descriptor, size), str(self.path), is_file=True)
             return InputBuffer(buffers.read(self._descriptor, size), str(self.path))
 
     def publish(self, *, durable: bool, before: Callable[[], None] | None) -> None:

@@ -3,7 +3,7 @@
 Files up to `READ_UP_TO` are read, because truncating a mapped file kills the process that reads it (SIGBUS). Larger
 ones are mapped privately. While a map is processed, its pages are released every few milliseconds (`trimming`), so a
 file of any size is checked in little memory. A mapped block that the disk cannot read would kill the process, too. So
-each part of a map is first read once with a system call, which raises an error instead.
+each part of a map is first paged in with a system call, which raises an error instead. A map holds no descriptor.
 
 A block's signature covers 108 bytes that are not directly before the data in the file. `message` writes them there for
 a moment, in this process's private copy of the page, so that a large block is verified in place.
@@ -11,6 +11,7 @@ a moment, in this process's private copy of the page, so that a large block is v
 
 from __future__ import annotations
 
+import errno
 import mmap
 import os
 import stat
@@ -18,12 +19,13 @@ import sys
 import tempfile
 import threading
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 
 from laila.errors import ArtifactCorrupt, NotAnArtifact
 from laila.system import buffers
 from laila.system.activity import checkpoint
 from laila.system.files.durable_files import reported
+from laila.system.files.maps import map_file, page_in
 from laila.system.files.mounts import mount_of
 from laila.system.files.paths import local_path
 from laila.system.macos import IS_MACOS
@@ -34,26 +36,25 @@ JOINED_UP_TO = 64 << 10
 TRIM_EVERY = 0.005
 _PAGE = mmap.PAGESIZE
 _TRIM_FROM = 16 << 20
-_scratch = memoryview(bytearray(1 << 20))
-"""A target for reads whose data is not used, so all threads share it."""
+_PAGED_IN_AT_ONCE = 2 << 20
 
 
 class InputBuffer:
     """The bytes of one artifact, in any buffer. `message` changes a writable buffer for a moment and restores it."""
 
-    _descriptor = -1  # `__del__` also runs if the object was never initialized
-
     def __init__(
-        self, memory: bytes | bytearray | memoryview | mmap.mmap, path: str = "", descriptor: int = -1
+        self, memory: bytes | bytearray | memoryview | mmap.mmap, path: str = "", *, is_file: bool = False
     ) -> None:
-        """`descriptor` belongs to the mapped file, and is closed with this object."""
+        """With `is_file`, `memory` is a map of the file at `path`, which may become unreadable."""
         self._map = memory if isinstance(memory, mmap.mmap) else None
         self._view = memoryview(memory).cast("B") if not isinstance(memory, mmap.mmap) else memoryview(memory)
         self._patched: set[tuple[int, int, int]] = set()
         self._guard = threading.Lock()
         self.path = path
         self.size = len(self._view)
-        self._descriptor = descriptor
+        self._is_file = is_file
+        self._paged_in = 0
+        """The bytes that were paged in since the pages were last released."""
 
     @classmethod
     def open(cls, path: str | os.PathLike[str], *, read_up_to: int = READ_UP_TO) -> InputBuffer:
@@ -69,30 +70,34 @@ class InputBuffer:
             if size > read_up_to:
                 if not mount_of(descriptor).one_kernel:
                     return cls(_mapped_copy(descriptor, size, name), name)
-                source = cls(private_map(descriptor, size), name)
-                source._descriptor, descriptor = descriptor, -1
-                return source
+                return cls(map_file(descriptor, size), name, is_file=True)
             memory = buffers.read(descriptor, size)
             if len(memory) < size:
                 raise _truncated_error(name)
             return cls(memory, name)
         finally:
-            if descriptor >= 0:
-                os.close(descriptor)
-
-    def __del__(self) -> None:
-        if self._descriptor >= 0:
-            os.close(self._descriptor)
+            os.close(descriptor)
 
     def _check_readable(self, at: int, size: int) -> None:
-        """Read these bytes of a map, each time: the disk may have failed since the last time. Raises StorageError."""
-        if self._descriptor < 0:
+        """Page these bytes of a file in, each time: the disk may have failed since. Raises StorageError."""
+        if self._map is None or not self._is_file:
             return
+        end = min(at + size, self.size)
         with reported(f"read {self.path}"):
-            for begin in range(at, at + size, len(_scratch)):
+            for begin in range(at, end, _PAGED_IN_AT_ONCE):
                 checkpoint()
-                if not os.preadv(self._descriptor, [_scratch[: at + size - begin]], begin):
-                    raise _truncated_error(self.path)
+                count = min(end - begin, _PAGED_IN_AT_ONCE)
+                if not page_in(self._map, begin, count):
+                    raise self._read_error()
+                self._paged_in += max(count, _PAGE)
+                if self._paged_in >= _PAGED_IN_AT_ONCE and self._can_trim:
+                    self._trim()
+
+    def _read_error(self) -> Exception:
+        with suppress(OSError):  # the file may have been removed
+            if os.stat(self.path).st_size < self.size:  # noqa: PTH116  # `path` is a string
+                return _truncated_error(self.path)
+        return OSError(errno.EIO, os.strerror(errno.EIO))
 
     @property
     def mapped(self) -> bool:
@@ -134,7 +139,7 @@ class InputBuffer:
     @contextmanager
     def trimming(self) -> Iterator[None]:
         """Release the pages read from a large map every 5 ms, until the context exits."""
-        if self._map is None or self.size < _TRIM_FROM or not hasattr(mmap, "MADV_DONTNEED"):
+        if not self._can_trim:
             yield
             return
         stop = threading.Event()
@@ -151,10 +156,15 @@ class InputBuffer:
             stop.set()
             thread.join()
 
+    @property
+    def _can_trim(self) -> bool:
+        return self._map is not None and self.size >= _TRIM_FROM and hasattr(mmap, "MADV_DONTNEED")
+
     def _trim(self) -> None:
         """Release all pages except those that `message` changed, which exist only in memory."""
         assert self._map is not None
         with self._guard:
+            self._paged_in = 0
             at = 0
             for begin, end, _ in sorted(self._patched):
                 if begin > at:
@@ -177,13 +187,7 @@ def _mapped_copy(descriptor: int, size: int, name: str) -> mmap.mmap:
             if not count:
                 raise _truncated_error(name)
             done += count
-        return private_map(copy.fileno(), size)
-
-
-def private_map(descriptor: int, size: int) -> mmap.mmap:
-    """A writable private map. Only pages that are written to take memory, so none is reserved."""
-    flags = mmap.MAP_PRIVATE | getattr(mmap, "MAP_NORESERVE", 0x4000 if sys.platform == "linux" else 0)
-    return mmap.mmap(descriptor, size, flags=flags, prot=mmap.PROT_READ | mmap.PROT_WRITE)
+        return map_file(copy.fileno(), size)
 
 
 def regular_file_size(descriptor: int, name: str, max_size: int = sys.maxsize) -> int:

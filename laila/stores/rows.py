@@ -7,7 +7,6 @@ write the table can put anything there, so `version()` relies on it only if a tr
 from __future__ import annotations
 
 import contextlib
-import mmap
 import tempfile
 from collections.abc import Iterable, Sequence
 from functools import partial
@@ -26,6 +25,7 @@ from laila.pools.table import ANY_VERSION, ARTIFACTS, StoredRow, Table
 from laila.stores import lineage
 from laila.stores.keys import SAMPLE, StoreKeys
 from laila.system.files.durable_files import reported
+from laila.system.files.maps import map_file
 from laila.system.identity import Identity
 from laila.system.keyring import Secret
 
@@ -153,7 +153,7 @@ def signed(artifact: Artifact, signer: Signer) -> Buffer:
         path = Path(directory) / "version"
         artifact.save(path, key=signer, durable=False, read_up_to=IN_MEMORY)
         with path.open("rb") as file:
-            return memoryview(mmap.mmap(file.fileno(), 0, prot=mmap.PROT_READ))
+            return memoryview(map_file(file.fileno(), path.stat().st_size)).toreadonly()
 
 
 def allocate(size: int) -> memoryview:
@@ -164,7 +164,7 @@ def allocate(size: int) -> memoryview:
         for _ in range(0, size, IN_MEMORY):  # writing to a hole of a mapped file on a full disk raises SIGBUS
             file.write(bytes(min(IN_MEMORY, size - file.tell())))
         file.flush()
-        return memoryview(mmap.mmap(file.fileno(), size))
+        return memoryview(map_file(file.fileno(), size, shared=True))
 
 
 def verified(name: str, data: Buffer, trust: TrustSet | None) -> Artifact:

@@ -45,7 +45,7 @@ def test_entries_and_artifacts_on_a_disk_that_loses_blocks(disk: tuple[disks.Loo
     artifact = create_maif("doc")
     artifact.add_binary(os.urandom(20 * MIB))
     artifact.save(place / "doc.maif")
-    del artifact  # which has its file open
+    del artifact  # which may have its file mapped
     with FilesystemPool(place / "pool") as pool:
         pool.put("key", Encoded(b"", (os.urandom(20 * MIB),)))
     (place / "pool" / ".format").unlink()  # it may lie in the lost part too; then the pool does not open
