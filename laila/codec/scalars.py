@@ -139,7 +139,7 @@ def _rebuild_zone(kind: int, text: bytes) -> tzinfo | None:
         text = name
         zone: tzinfo | None = timezone(offset)
     elif kind == _KEYED:
-        return _find_zone(text.decode("utf-8"))
+        return find_zone(text.decode("utf-8"))
     elif kind in (_NAIVE, _UTC):
         zone = UTC if kind == _UTC else None
     else:
@@ -149,7 +149,7 @@ def _rebuild_zone(kind: int, text: bytes) -> tzinfo | None:
     return zone
 
 
-def _find_zone(key: str) -> tzinfo:
+def find_zone(key: str) -> tzinfo:
     from zoneinfo import ZoneInfo
 
     if len(key) > _LONGEST_KEY or not _is_zone_key(key):  # the key is used as a file name

@@ -22,6 +22,7 @@ from collections.abc import Callable
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from zoneinfo import ZoneInfo
 
 import numpy as np
 import pytest
@@ -59,7 +60,7 @@ def package(name: str) -> Any:
     return imported
 
 
-torch, pd, pl, pa, xr = map(package, ("torch", "pandas", "polars", "pyarrow", "xarray"))
+torch, pd, pl, pa, xr, pytz = map(package, ("torch", "pandas", "polars", "pyarrow", "xarray", "pytz"))
 sparse, image, pydantic, safetensors = map(
     package, ("scipy.sparse", "PIL.Image", "pydantic", "safetensors.torch")
 )
@@ -413,6 +414,22 @@ def test_frames_and_series_come_back_the_same(pd: Any, pa: Any) -> None:
         index = pd.Index(frame[name], name=name)
         pd.testing.assert_index_equal(laila.constant(index).data, index, exact=name != "codes")
     assert len(encode(grid.T).buffers) == 1
+
+
+def test_a_zone_keeps_its_class(pd: Any, pytz: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    """pytz has no summer time after 2037, so with the other class the hour would change."""
+    days = pd.to_datetime(["2027-07-01", "2045-07-01"])
+    berlin = "Europe/Berlin"
+    for zone in (ZoneInfo(berlin), ZoneInfo("UTC"), datetime.UTC, pytz.utc, pytz.timezone(berlin)):
+        times = days.tz_localize(zone)
+        index, column, moment = decode(encode([times, pd.Series(times), times[1]]))
+        assert (index.tz, column.dt.tz, moment.tz) == (times.tz, times.tz, times[1].tz)
+        assert index[1].hour == column[1].hour == moment.hour == 0
+    corrupt("time zone key", "pandas.Timestamp", np.datetime64(0, "s"), "../passwd")
+
+    stored = encode(days.tz_localize(pytz.timezone(berlin)))
+    monkeypatch.setitem(sys.modules, "pytz", None)
+    assert decode(stored).tz is ZoneInfo(berlin)
 
 
 def test_an_index_keeps_its_frequency(pd: Any) -> None:

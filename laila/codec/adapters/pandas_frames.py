@@ -9,19 +9,21 @@ from __future__ import annotations
 
 import contextlib
 import itertools
-from datetime import time
+from datetime import time, tzinfo
+from importlib import import_module
 from typing import Any
-from zoneinfo import ZoneInfo
 
 import numpy as np
 import pandas as pd
 
 from laila.codec.adapter import Adapter, require, validating
 from laila.codec.arrays import writable
+from laila.codec.scalars import find_zone
 
 _SHORT_RANGE = 1024  # labels; up to this many need not be backed by bytes
 _Extension = pd.api.extensions.ExtensionArray
 _Values = np.ndarray | _Extension
+_Zone = time | str
 _NULLABLE = {
     "b": pd.arrays.BooleanArray,
     "i": pd.arrays.IntegerArray,
@@ -149,24 +151,30 @@ def _join_categorical(codes: Any, categories: Any, ordered: bool) -> Any:
     return pd.Categorical.from_codes(writable(codes, 1, "i"), categories, ordered)
 
 
-def _zone(value: Any) -> time:
-    """A time that carries the zone of `value`. pandas 2 has the zones of pytz, whose name is `zone`."""
-    key = getattr(value.tz, "zone", None)
-    return time(tzinfo=value.tz if key is None else ZoneInfo(key))
+def _zone(value: Any) -> _Zone:
+    """Return a time that carries the zone of `value`, or the name of a zone of pytz, which pandas 2 uses."""
+    name: str | None = getattr(value.tz, "zone", None)
+    return time(tzinfo=value.tz) if name is None else name
 
 
-def _in_zone(utc: Any, zone: time) -> Any:
-    if zone.tzinfo is None:
-        return utc
-    # By its name, so that the zone has the class that this version of pandas gives to all others.
-    return utc.tz_localize("UTC").tz_convert(getattr(zone.tzinfo, "key", zone.tzinfo))
+def _in_zone(utc: Any, zone: _Zone) -> Any:
+    found = _pytz_zone(zone) if isinstance(zone, str) else zone.tzinfo
+    return utc if found is None else utc.tz_localize("UTC").tz_convert(found)
+
+
+def _pytz_zone(name: str) -> tzinfo:
+    """Return a zone of pytz. If pytz or its zone is missing here, return the ZoneInfo of that name."""
+    with contextlib.suppress(ImportError, KeyError):
+        zone: tzinfo = import_module("pytz").timezone(name)
+        return zone
+    return find_zone(name)
 
 
 def _split_times(times: Any) -> tuple[Any, ...]:
     return times.asi8.view(f"M8[{times.unit}]"), _zone(times)
 
 
-def _join_times(utc: Any, zone: time) -> Any:
+def _join_times(utc: Any, zone: _Zone) -> Any:
     return _in_zone(pd.DatetimeIndex(writable(utc, 1, "M"), copy=False), zone).array
 
 
@@ -231,7 +239,7 @@ ADAPTERS = (
         _join_categorical,
         (np.ndarray, pd.Index, bool),
     ),
-    Adapter("pandas.DatetimeArray", pd.arrays.DatetimeArray, _split_times, _join_times, (np.ndarray, time)),
+    Adapter("pandas.DatetimeArray", pd.arrays.DatetimeArray, _split_times, _join_times, (np.ndarray, _Zone)),
     Adapter(
         "pandas.PeriodArray",
         pd.arrays.PeriodArray,
@@ -272,7 +280,7 @@ ADAPTERS = (
         pd.Timestamp,
         lambda moment: (moment.to_datetime64(), _zone(moment)),
         lambda utc, zone: _in_zone(pd.Timestamp(utc), zone),
-        (np.datetime64, time),
+        (np.datetime64, _Zone),
     ),
     Adapter(
         "pandas.Timedelta", pd.Timedelta, lambda v: (v.to_timedelta64(),), pd.Timedelta, (np.timedelta64,)
