@@ -9,6 +9,7 @@ from __future__ import annotations
 import atexit
 import functools
 import gc
+import io
 import os
 import shutil
 import sys
@@ -75,6 +76,8 @@ def serve(port: int, bucket: str) -> None:
     mutex = threading.Lock()
 
     def one_at_a_time(environ: dict[str, Any], start: Callable[..., Any]) -> Iterable[bytes]:
+        if size := int(environ.get("CONTENT_LENGTH") or 0):  # a slow upload must not hold up the others
+            environ["wsgi.input"] = io.BytesIO(environ["wsgi.input"].read(size))
         with mutex:
             return [b"".join(application(environ, start))]
 

@@ -86,6 +86,14 @@ class SeaweedServer(Server):
         return False
 
 
+class RacySeaweedServer(SeaweedServer):
+    """The release that checks a condition only before an upload."""
+
+    @classmethod
+    def program(cls) -> str | None:
+        return conda_program("seaweedfs-racy", "seaweedfs=4.09", "weed")
+
+
 @functools.cache
 def shared_seaweed() -> SeaweedServer:
     """Return the one server of the group `seaweedfs`."""

@@ -7,6 +7,8 @@ condition. Batches are several requests at once.
 
 Rules
 - A read is sent again after a failure. A change is only if the server has refused it, or could not be reached.
+- A condition is used only after a probe has shown that the server keeps it, also when requests overlap.
+- A listing is only a hint (s3_listing.py).
 - Some servers ignore `If-Match` in a DELETE, so deleting an expired entry could delete a newer one. There its object is
   replaced with a *tombstone* of one byte, which counts as no record.
 - A new object's name has at most 255 bytes after the pool's prefix; a longer key is named by its hash. Objects that
@@ -23,6 +25,7 @@ import functools
 import hashlib
 import io
 import math
+import operator
 import os.path
 import re
 import secrets
@@ -56,8 +59,11 @@ from laila.pools.backend import (
     remove_if,
     require_open,
 )
+from laila.pools.backends import s3_races
+from laila.pools.backends.s3_listing import MAX_PARALLEL, Listed, ListingCheck, listing
 from laila.pools.backends.server import ServerNamespace, ServerOptions, system_reason
 from laila.pools.base import Pool, PoolCapabilities
+from laila.pools.expiry import recent_time
 from laila.pools.record_format import (
     HASHED_SUFFIX,
     RECORD_SUFFIX,
@@ -82,13 +88,16 @@ between two slashes, and Garage allows 479 in all (docs/operate/servers.md).
 """
 MAX_STORED_NAME = 800
 """Longest encoded key in the name of an object that exists already."""
-MAX_PARALLEL = 8
-"""Maximum number of parallel requests of a batch."""
 EXAMPLE = "s3://bucket/prefix?endpoint=https://s3.example.org&region=us-east-1"
 OPTIONS = ("endpoint", "region", "profile")
 TRIES = 3
 PROBE_WRITE_INTERVAL = 60.0
 """Seconds for which a successful write spares a probe its own, since writes cost money and may leave versions."""
+PROBE_LIFETIME = 3600.0
+"""Seconds after which a temporary object counts as abandoned."""
+RACERS = 3
+MIN_PATIENCE = 0.2
+"""The fewest seconds for which a request in a race waits for the others."""
 
 _ACCESS_ADVICE = "check the bucket, the credentials and their permissions"
 _DIGEST = "laila-digest"
@@ -102,6 +111,10 @@ _TEMPORARY_REFUSALS = ("SlowDown", "TooManyRequests", "429")
 _PAGE = 1000
 _NAMES_PER_REQUEST = 20
 """Parsing this many names of a listing takes about as long as one request for an object."""
+_PROBE_PREFIX = "temporary-"
+_PROBE_SUFFIX = ".probe"
+_PATIENCE_FACTOR = 5
+"""A request in a race waits for the others this many times as long as a write takes."""
 _RETRY_DELAY = 0.2  # seconds; it doubles with each try
 _REASONS = {
     "AccessDenied": "EACCES", "InvalidAccessKeyId": "EACCES", "SignatureDoesNotMatch": "EACCES", "403": "EACCES",
@@ -127,6 +140,17 @@ class _Conditions:
     exact: bool = False
 
 
+@dataclass(frozen=True, slots=True)
+class _Race:
+    """The requests on one temporary object, with and without their common condition."""
+
+    put: s3_races.Request
+    put_if: s3_races.Request
+    delete: s3_races.Request
+    delete_if: s3_races.Request
+    patience: float
+
+
 class S3Pool(Pool):
     """A pool in an existing bucket of S3 or a compatible server. It needs `pip install 'laila-kit[s3]'`.
 
@@ -134,8 +158,8 @@ class S3Pool(Pool):
     counts the entries that existed just before the deletion. `count`, `nbytes` and `keys` list the bucket.
 
     The server must support `If-Match` and `If-None-Match`, because ignoring them would lose updates. The pool tests
-    this before it relies on them, for both small and large objects, and raises StorageError (ENOTSUP) if they are
-    ignored.
+    this before it relies on them, for both small and large objects, also with requests that overlap, and raises
+    StorageError (ENOTSUP) if they are ignored.
 
     The pool is as durable as the server. AWS answers only after it has stored an object, but Garage, SeaweedFS and
     MinIO lose acknowledged objects in a power failure unless they are configured as in docs/operate/servers.md. The S3
@@ -226,6 +250,9 @@ class S3Backend(Backend, BatchRemoving, Searchable, Served, Shared, Tagged, TagL
         self._supported: dict[bool, _Conditions] = {}
         """The conditions that the server supports, by whether objects are uploaded in parts."""
         self._conditional_deletes: bool | None = None
+        self._write_seconds = 0.0
+        """How long a write of the latest probe took."""
+        self._listings = ListingCheck(self.bucket)
         self._written_at = -math.inf
         """When the last write succeeded, unless one has failed since."""
         self.server = server_of(self._options, self._login, self.bucket)
@@ -298,17 +325,22 @@ class S3Backend(Backend, BatchRemoving, Searchable, Served, Shared, Tagged, TagL
         head = self._head(self._locate(key))
         if head is None or head["Metadata"].get(_DIGEST) != _digest(pack(key, record)):
             return False
-        return self._remove_object(key, _tag(head))
+        return self._remove_object(key, head)
 
     def remove_tagged(self, key: str, tag: str) -> bool:
         # Some servers confirm the conditional deletion of an object that does not exist.
-        return self.tags([key]) == [tag] and self._remove_object(key.encode(), tag)
+        (encoded,) = encode_keys(self, [key])
+        head = self._head(self._locate(encoded))
+        if head is None or not _is_record(head) or _tag(head) != tag:
+            return False
+        return self._remove_object(encoded, head)
 
-    def _remove_object(self, key: bytes, tag: str) -> bool:
+    def _remove_object(self, key: bytes, head: Mapping[str, Any]) -> bool:
         form = self._conditions([]).form
         self._require(bool(form), [])
-        condition = {"IfMatch": form.format(tag)}
-        if self._deletes_conditionally(form):
+        condition = {"IfMatch": form.format(_tag(head))}
+        # SeaweedFS 4.18 takes 25 s for the conditional deletion of an object from before the bucket's versioning.
+        if head.get("VersionId") != "null" and self._deletes_conditionally(form):
             return self._delete(self._locate(key), condition)
         return self._put(self._locate(key), [_TOMBSTONE], condition) is not None
 
@@ -398,7 +430,7 @@ class S3Backend(Backend, BatchRemoving, Searchable, Served, Shared, Tagged, TagL
     def sizes(self, keys: Sequence[str]) -> list[int | None]:
         names = list(map(self._locate, encode_keys(self, keys)))
         wanted = sorted(set(names))
-        sizes: dict[str, int | None] = {}
+        found: list[Listed] = []
         while len(wanted) > 1:  # each page begins at the first name that is still unknown
             with self._translate_errors("list"):
                 page = self._client().list_objects_v2(
@@ -407,12 +439,15 @@ class S3Backend(Backend, BatchRemoving, Searchable, Served, Shared, Tagged, TagL
                     StartAfter=wanted[0][:-1],
                     MaxKeys=min(_PAGE, _NAMES_PER_REQUEST * len(wanted)),
                 )
-            listed = {item["Key"]: item["Size"] for item in page.get("Contents", ())}
-            sizes |= listed
+            listed = {item["Key"]: item for item in page.get("Contents", ())}
             known = bisect_right(wanted, max(listed, default="")) if page.get("IsTruncated") else len(wanted)
+            found += [listed[name] for name in wanted[:known] if name in listed]
             del wanted[:known]
             if known * _NAMES_PER_REQUEST <= len(listed):  # they are scattered among many others
                 break
+        sizes: dict[str, int | None] = {}
+        with self._translate_errors("list"):
+            sizes |= ((item["Key"], item["Size"]) for item in self._listings.confirmed(self._client(), found))
         sizes |= zip(wanted, map(_whole_size, self._each(self._head, wanted)), strict=True)
         return [None if size == len(_TOMBSTONE) else size for size in map(sizes.get, names)]
 
@@ -483,18 +518,15 @@ class S3Backend(Backend, BatchRemoving, Searchable, Served, Shared, Tagged, TagL
             return {"Metadata": {}}, b""  # an empty object is damaged, but it exists and can be deleted
         return None
 
-    def _list(self, start: str = "", *, tombstones: bool = False) -> Iterator[Mapping[str, Any]]:
+    def _list(self, start: str = "", *, tombstones: bool = False) -> Iterator[Listed]:
         """Yield the listing of every entry's object whose name, after the pool's prefix, begins with `start`."""
         with self._translate_errors("list"):
-            pages = self._client().get_paginator("list_objects_v2")
-            # Without the delimiter, the objects of a pool whose prefix lies below this one would be listed too.
-            for page in pages.paginate(Bucket=self.bucket, Prefix=self._prefix + start, Delimiter="/"):
-                yield from (
-                    listed
-                    for listed in page.get("Contents", ())
-                    if listed["Key"].endswith((RECORD_SUFFIX, HASHED_SUFFIX))
-                    and (tombstones or listed["Size"] != len(_TOMBSTONE))
-                )
+            client = self._client()
+            objects = listing(client, self.bucket, self._prefix + start)
+            entries = (listed for listed in objects if listed["Key"].endswith((RECORD_SUFFIX, HASHED_SUFFIX)))
+            for listed in self._listings.confirmed(client, entries):
+                if tombstones or listed["Size"] != len(_TOMBSTONE):
+                    yield listed
 
     def _key_inside(self, name: str) -> str | None:
         """Return the key of an object whose name is a hash."""
@@ -569,7 +601,7 @@ class S3Backend(Backend, BatchRemoving, Searchable, Served, Shared, Tagged, TagL
     def _conditions(self, pieces: Sequence[bytes | memoryview]) -> _Conditions:
         """Return the conditions that this server supports for objects of this size.
 
-        Tested once, with a temporary object.
+        Tested once, with temporary objects.
         """
         large = _size(pieces) > PART
         with self._probing:
@@ -577,7 +609,7 @@ class S3Backend(Backend, BatchRemoving, Searchable, Served, Shared, Tagged, TagL
                 if parts in self._supported:
                     continue
                 try:
-                    supported = self.probe_conditions(parts)
+                    supported = self._probe_races(self.probe_conditions(parts), large=parts)
                 except StorageError as error:
                     if error.reason not in _UNKNOWN:
                         raise
@@ -589,7 +621,7 @@ class S3Backend(Backend, BatchRemoving, Searchable, Served, Shared, Tagged, TagL
             return self._supported[large]
 
     def probe_conditions(self, large: bool) -> _Conditions:
-        place = {"Bucket": self.bucket, "Key": f"{self._prefix}{secrets.token_hex(8)}.probe"}
+        place = {"Bucket": self.bucket, "Key": self._probe_name()}
 
         def put(**condition: str) -> bool:
             with self._translate_errors("swap", changed_is_none=True):
@@ -597,7 +629,9 @@ class S3Backend(Backend, BatchRemoving, Searchable, Served, Shared, Tagged, TagL
                 return True
             return False
 
+        began = time.monotonic()
         creates = put(IfNoneMatch="*") and not put(IfNoneMatch="*")
+        self._write_seconds = (time.monotonic() - began) / 2
         with self._translate_errors("swap", absent_is_none=True):
             tag = self._client().get_object(**place)["ETag"].strip('"')
             forms = [form for form in ('"{}"', "{}") if put(IfMatch=form.format(tag))]
@@ -610,11 +644,80 @@ class S3Backend(Backend, BatchRemoving, Searchable, Served, Shared, Tagged, TagL
             return _Conditions(creates, forms[0], exact=not recreated)
         return _Conditions()
 
+    def _probe_races(self, supported: _Conditions, *, large: bool) -> _Conditions:
+        """Return those of the conditions that also hold when requests overlap."""
+        if supported == _Conditions():
+            return supported
+        with contextlib.suppress(StorageError):  # a user who may not list can still swap
+            self._remove_abandoned_probes()
+        races: list[Callable[[], bool]] = []
+        if supported.creates:
+            races.append(functools.partial(self._has_one_winner, "", large=large))
+        if supported.form:
+            races.append(functools.partial(self._has_one_winner, supported.form, large=large))
+        if not large:  # the request that completes an upload in parts has no body that could wait
+            if supported.creates:
+                races.append(functools.partial(self._notices_overtaking, ""))
+            if supported.form:
+                races.append(functools.partial(self._notices_overtaking, supported.form))
+            if supported.exact:
+                races.append(functools.partial(self._notices_overtaking, supported.form, by_delete=True))
+        return supported if all(self._each(operator.call, races)) else _Conditions()
+
+    def _has_one_winner(self, form: str, *, large: bool) -> bool:
+        race = self._new_race(form, large=large)
+        return s3_races.has_one_winner([race.put_if] * RACERS, race.patience, race.delete)
+
+    def _notices_overtaking(self, form: str, *, by_delete: bool = False) -> bool:
+        race = self._new_race(form)
+        change = race.delete if by_delete else race.put
+        has_survived = s3_races.survives_overtaking(race.put_if, change, race.patience)
+        race.delete()
+        return not has_survived
+
+    def _deletes_atomically(self, form: str) -> bool:
+        race = self._new_race(form)
+        return s3_races.has_one_winner([race.put_if, race.delete_if], race.patience, race.delete)
+
+    def _new_race(self, form: str, *, large: bool = False) -> _Race:
+        """Prepare a race to replace a temporary object on an `If-Match` of this form, or with "" to create it."""
+        name = self._probe_name()
+
+        def put(condition: dict[str, str]) -> str | None:
+            body = secrets.token_bytes(16)  # an equal object would keep the ETag
+            return self._change("swap", lambda: self._upload(name, [body], condition, large=large), condition)
+
+        condition = {"IfMatch": form.format(put({}))} if form else {"IfNoneMatch": "*"}
+        return _Race(
+            put=lambda: put({}) is not None,
+            put_if=lambda: put(condition) is not None,
+            delete=lambda: self._delete(name, {}),
+            delete_if=lambda: self._delete(name, condition),
+            patience=min(max(MIN_PATIENCE, _PATIENCE_FACTOR * self._write_seconds), self.timeout / 4),
+        )
+
+    def _probe_name(self) -> str:
+        return f"{self._prefix}{_PROBE_PREFIX}{secrets.token_hex(8)}{_PROBE_SUFFIX}"
+
+    def _remove_abandoned_probes(self) -> None:
+        """Remove the temporary objects of programs that ended during their probe."""
+        with self._translate_errors("list"):
+            client = self._client()
+            objects = listing(client, self.bucket, self._prefix + _PROBE_PREFIX)
+            old = (
+                listed
+                for listed in objects
+                if listed["Key"].endswith(_PROBE_SUFFIX)
+                and listed["LastModified"].timestamp() < recent_time(self.clock) - PROBE_LIFETIME
+            )
+            names = [listed["Key"] for listed in self._listings.confirmed(client, old)]
+        self._each(lambda name: self._delete(name, {}), names)
+
     def _deletes_conditionally(self, form: str) -> bool:
         """Whether the server honours `If-Match` in a DELETE. Tested once, with a temporary object."""
         with self._probing:
             if self._conditional_deletes is None:
-                name = f"{self._prefix}{secrets.token_hex(8)}.probe"
+                name = self._probe_name()
                 with self._translate_errors("delete"):
                     tag = (
                         self._client()
@@ -623,8 +726,10 @@ class S3Backend(Backend, BatchRemoving, Searchable, Served, Shared, Tagged, TagL
                     )
                     try:
                         refused = not self._delete(name, {"IfMatch": form.format("0" * 32)})
-                        self._conditional_deletes = refused and self._delete(
-                            name, {"IfMatch": form.format(tag)}
+                        self._conditional_deletes = (
+                            refused
+                            and self._delete(name, {"IfMatch": form.format(tag)})
+                            and self._deletes_atomically(form)
                         )
                     except StorageError:  # the server, or an old boto3, does not know the header
                         self._conditional_deletes = False
@@ -635,8 +740,8 @@ class S3Backend(Backend, BatchRemoving, Searchable, Served, Shared, Tagged, TagL
         if not supported:
             large = f" for objects over {PART >> 20} MiB, which go in parts" if _size(pieces) > PART else ""
             raise StorageError(
-                f"{self.server} ignores If-Match or If-None-Match{large}, so compare-and-swap is not safe there; "
-                "docs/operate/servers.md says which servers honour them (ENOTSUP)",
+                f"{self.server} ignores If-Match or If-None-Match{large}, at least when requests overlap, so "
+                "compare-and-swap is not safe there; docs/operate/servers.md says which servers honour them (ENOTSUP)",
                 reason="ENOTSUP",
                 executed="no",
             )
@@ -697,9 +802,11 @@ class S3Backend(Backend, BatchRemoving, Searchable, Served, Shared, Tagged, TagL
         from botocore.exceptions import BotoCoreError
 
         try:
-            return new_client(self._options, self._login, self.timeout, tries)
+            client = new_client(self._options, self._login, self.timeout, tries)
         except (BotoCoreError, ValueError) as error:
             raise self._namespace.error("use", error, "EINVAL", f"write {EXAMPLE}") from None
+        s3_races.allow_races(client)
+        return client
 
     @contextlib.contextmanager
     def _translate_errors(

@@ -13,6 +13,7 @@ from typing import IO, Any
 from laila.codec import Buffer
 from laila.errors import Corrupt, StorageError
 from laila.pools.backends.s3 import OPTIONS, TRIES, new_client, parse_address, server_of
+from laila.pools.backends.s3_listing import ListingCheck, listing
 from laila.pools.backends.server import system_reason
 from laila.system.closable import Closable
 from laila.system.servers.server_address import client_library, split
@@ -73,12 +74,9 @@ class S3Files(Closable):
 
     def names(self) -> list[str]:
         with self._reported("list", ""):
-            pages = self._client.get_paginator("list_objects_v2")
-            return [
-                listed["Key"].removeprefix(self._prefix)
-                for page in pages.paginate(Bucket=self._bucket, Prefix=self._prefix, Delimiter="/")
-                for listed in page.get("Contents", ())
-            ]
+            objects = listing(self._client, self._bucket, self._prefix)
+            existing = ListingCheck(self._bucket).confirmed(self._client, objects)
+            return [listed["Key"].removeprefix(self._prefix) for listed in existing]
 
     def delete(self, name: str) -> None:
         self._request("delete", name, "delete_object")

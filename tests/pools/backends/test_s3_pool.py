@@ -10,6 +10,7 @@ import pytest
 from laila import constant, errors
 from laila.pools import S3Pool
 from laila.pools.backends import s3 as s3_module
+from laila.pools.backends.s3_listing import listing
 from laila.pools.record_format import file_name, pack
 from tests.locks.servers import PASSWORD, started
 from tests.pools.pool_conformance import content, record
@@ -212,6 +213,27 @@ def test_the_probe_writes_only_when_writes_are_in_doubt(server: S3Server) -> Non
                 use()
         events.unregister("before-send.s3.PutObject", time_out)
         pool.probe()
+
+
+def test_a_probe_leaves_nothing_and_removes_what_old_ones_left(
+    server: S3Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(s3_module, "MIN_PATIENCE", 30)
+    monkeypatch.setattr(s3_module, "PROBE_LIFETIME", -60)
+    with S3Pool(server.at(pool="swept")) as pool:
+        backend = pool.backend
+        backend._client().put_object(Bucket=BUCKET, Key=backend._probe_name(), Body=b"left")
+        assert pool.swap("k", None, record())
+        left = listing(backend._client(), BUCKET, backend._prefix)
+        assert [listed["Key"] for listed in left] == [backend._name(b"k")]
+
+
+def test_a_listing_without_versioning_costs_one_more_request(server: S3Server) -> None:
+    heads = []
+    with S3Pool(server.at(pool="listed")) as pool:
+        pool.put_many([(key, record()) for key in "abc"])
+        pool.backend._client().meta.events.register("before-send.s3.HeadObject", lambda **_: heads.append(1))
+        assert (pool.count(), len(heads)) == (3, 1)
 
 
 def test_a_bucket_that_is_not_there_is_enoent(server: S3Server) -> None:

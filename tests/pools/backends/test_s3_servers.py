@@ -6,7 +6,8 @@ import base64
 import http.server
 import threading
 import zlib
-from collections.abc import Iterator
+from collections import defaultdict
+from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from typing import Any
 
@@ -16,6 +17,7 @@ import laila
 from laila import errors
 from laila.pools import S3Pool
 from laila.pools.backends import s3 as s3_module
+from laila.pools.backends import s3_races
 from laila.pools.backends.s3 import S3Backend
 from tests.pools.pool_conformance import record
 
@@ -27,17 +29,48 @@ def small_server(
     conditions: str = "kept",
     whole_checksum: bool = False,
     throttled: list[int] | None = None,
+    flaw: str = "",
 ) -> Iterator[str]:
-    """S3 in thirty lines. Conditions are kept, unknown or ignored; the answers to the first `lost` puts get lost."""
+    """A small S3. Conditions are kept, unknown or ignored; the answers to the first `lost` puts get lost.
+
+    A `flaw` shows only when requests overlap.
+    """
     objects: dict[str, tuple[bytes, str]] = {}
     left = [lost]
+    first: dict[str, tuple[bytes, str]] = {}
+    uploads: defaultdict[str, set[object]] = defaultdict(set)
+    mutex = threading.Condition()
 
     class Handler(http.server.BaseHTTPRequestHandler):
         protocol_version = "HTTP/1.1"
 
         def do_PUT(self) -> None:
             body = self.rfile.read(int(self.headers["Content-Length"]))
-            there, name = objects.get(self.path), self.path
+            self.check_late(self.put, body)
+
+        def handle_expect_100(self) -> bool:
+            with mutex:
+                self.before_body = objects.get(self.path)
+                uploads[self.path].add(self)
+            return super().handle_expect_100()
+
+        def check_late(self, change: Callable[..., None], *arguments: bytes) -> None:
+            """Make a change, given the object that its condition is compared with."""
+            header = next((name for name in ("If-Match", "If-None-Match") if self.headers[name]), "")
+            with mutex:
+                seen = objects.get(self.path)
+                uploads[self.path].discard(self)
+                mutex.notify_all()
+                if flaw == f"{self.command} checks {header} before the body":
+                    seen = self.before_body
+                elif flaw == f"{self.command} checks {header} without a lock":  # with the worst luck
+                    if self.command == "DELETE":
+                        seen = first.get(self.path)
+                    mutex.wait_for(lambda: not uploads[self.path], 60)
+                change(seen, *arguments)
+
+        def put(self, there: tuple[bytes, str] | None, body: bytes) -> None:
+            name = self.path
             tag = there and f'"{zlib.crc32(there[0])}"'
             if throttled:
                 self.answer(throttled.pop())
@@ -50,6 +83,7 @@ def small_server(
                 self.answer(412)
                 return
             objects[name] = body, self.headers["x-amz-meta-laila-digest"] or ""
+            first.setdefault(name, objects[name])
             if left[0]:
                 left[0] -= 1
                 self.close_connection = True
@@ -68,6 +102,13 @@ def small_server(
             self.answer(206 if self.headers["Range"] else 200, part, found[0], found[1])
 
         def do_DELETE(self) -> None:
+            self.check_late(self.delete)
+
+        def delete(self, there: tuple[bytes, str] | None) -> None:
+            tag = there and f'"{zlib.crc32(there[0])}"'
+            if conditions == "kept" and (self.headers["If-Match"] or tag) != tag:
+                self.answer(412)
+                return
             objects.pop(self.path, None)
             self.answer(204)
 
@@ -143,6 +184,43 @@ def test_a_server_that_ignores_conditions_is_refused_by_the_first_swap() -> None
         assert caught.value.reason == "ENOTSUP"
         with pytest.raises(errors.StorageError, match="ignores If-Match"):
             pool.put_many([("k", record())], replace=False)  # what fills a cache would replace what is newer
+
+
+@pytest.mark.parametrize("moment", ["before the body", "without a lock"])
+@pytest.mark.parametrize("header", ["If-Match", "If-None-Match"])
+def test_a_server_that_checks_and_writes_in_two_steps_is_refused(
+    monkeypatch: pytest.MonkeyPatch, header: str, moment: str
+) -> None:
+    monkeypatch.setattr(s3_module, "MIN_PATIENCE", 30)
+    if moment == "before the body":  # overtaking must find that by itself
+        monkeypatch.setattr(s3_module, "RACERS", 1)
+    with small_server(flaw=f"PUT checks {header} {moment}") as url, S3Pool(url, timeout=120) as pool:
+        with pytest.raises(errors.StorageError, match="when requests overlap") as caught:
+            pool.swap("k", None, record())
+        assert caught.value.reason == "ENOTSUP"
+
+
+@pytest.mark.parametrize(
+    ("flaw", "leaves_object"), [("", False), ("DELETE checks If-Match without a lock", True)]
+)
+def test_where_a_conditional_delete_can_lose_a_race_a_tombstone_takes_its_place(
+    monkeypatch: pytest.MonkeyPatch, flaw: str, leaves_object: bool
+) -> None:
+    monkeypatch.setattr(s3_module, "MIN_PATIENCE", 30)
+    with small_server(flaw=flaw) as url, S3Pool(url, timeout=120) as pool:
+        pool.put("k", record())
+        assert pool.backend.swap("k", record(), None)
+        assert pool.get("k") is None
+        assert (pool.backend._head(pool.backend._name(b"k")) is not None) == leaves_object
+
+
+def test_a_race_does_not_wait_for_its_losers_and_cleans_up_after_them() -> None:
+    answered = threading.Event()
+    cleaned = threading.Event()
+    assert s3_races.has_one_winner([lambda: True, lambda: not answered.wait(60)], 0.01, cleaned.set)
+    assert not cleaned.is_set()
+    answered.set()
+    assert cleaned.wait(60)
 
 
 def test_a_server_that_would_bring_a_forgotten_entry_back_takes_no_conditions_but_keeps_histories() -> None:
