@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import inspect
+import math
 import os
 import socket
 import threading
@@ -201,7 +202,7 @@ class DistributedAgent(AgentDirectory):
             self._storage.clock.own_heartbeat = weakref.WeakMethod(self._beat_if_registered)
         self._registration_lock = unlocked_in_child(threading.RLock())
         self._mutex = unlocked_in_child(threading.RLock())
-        self._beat = Heartbeat(uuid.uuid4().hex, 0, 0)
+        self._beat = Heartbeat(uuid.uuid4().hex, 0, 0, expiry=math.ceil(self.expiry * 1000))
         self._registration: Registration | None = None
         self._heartbeat_thread: HeartbeatThread | None = None
         self._holdings = Holdings(self._storage, self.expiry)
@@ -609,7 +610,7 @@ class DistributedAgent(AgentDirectory):
         claimed = task_id in self._holdings.tasks
         if not claimed:
             self._clock.refresh()
-            if (registered := self._registry.usable(self.agent_id)) is not None:
+            if (registered := self._registry.usable([self.agent_id]).get(self.agent_id)) is not None:
                 self._registry.require_available(registered)
         # Without heartbeats, the clock of a volume may stand still.
         at = self._clock.now() if claimed else 0
@@ -618,7 +619,7 @@ class DistributedAgent(AgentDirectory):
         self._holdings.tasks.discard(task_id)
         if claimed and self._storage.is_remote:  # the last heartbeat has checked the registration
             return stored.describe() | {"registered": self._registration is not None}
-        return self._describe(stored)
+        return self._describe([stored])[0]
 
     # -- cleaning up -------------------------------------------------------------------------------------
 
@@ -664,13 +665,14 @@ class DistributedAgent(AgentDirectory):
         # Ages are measured from before the horizons are read, so a worker that starts later loses nothing.
         now = Moment(self._clock.now(), self._clock.wall())
         task_ids = self._tasks.task_ids()
-        if status == Status.FINISHED and (horizon := self._leases.horizon(self._expiry_of)) is not None:
+        if status == Status.FINISHED and (horizon := self._leases.horizon(self._expiries_of)) is not None:
             min_age = max(min_age, (now.at - horizon) / 1000, _MIN_EXPIRY)
         return [task_id for task_id in task_ids if self._tasks.remove(task_id, Status(status), min_age, now)]
 
-    def _expiry_of(self, agent_id: str) -> float:
-        stored = self._registry.usable(agent_id)
-        return self.expiry if stored is None else stored.registration.expiry
+    def _expiries_of(self, agent_ids: list[str]) -> dict[str, float]:
+        registered = self._registry.usable(agent_ids)
+        expiries = {agent_id: stored.registration.expiry for agent_id, stored in registered.items()}
+        return dict.fromkeys(agent_ids, self.expiry) | expiries
 
     @_interruptible
     def remove_expired_agents(self, *, older_than: float = 0.0) -> list[str]:
@@ -692,9 +694,12 @@ class DistributedAgent(AgentDirectory):
         """
         min_age = _check_seconds("older_than", older_than, 0.0, _MAX_AGE)
         holders = {task["agent_id"] for task in self.tasks()}
-        expiries = self._registry.removable_expiries()
-        self._leases.remove_expired(expiries, holders)
-        idle = sorted(expiries.keys() - holders)
+        agents = self._registry.removable()
+        self._leases.remove_expired({agent["agent_id"]: agent["expiry"] for agent in agents}, holders)
+        inactive = {
+            agent["agent_id"] for agent in agents if agent["status"] != ACTIVE and agent["age"] >= min_age
+        }
+        idle = sorted(inactive - holders)
         removed = [agent_id for agent_id in idle if self._registry.remove_unless_active(agent_id, min_age)]
         if removed and self._summary is not None:
             self._summary.merge_all()
@@ -808,7 +813,7 @@ class DistributedAgent(AgentDirectory):
         with self._mutex:
             if self._registration is not None:
                 began = time.monotonic()
-                self._beat = Heartbeat(self._beat.instance, self._beat.count + 1, self._storage.advance())
+                self._beat = replace(self._beat, count=self._beat.count + 1, at=self._storage.advance())
                 self._holdings.renew(self._beat.at)
                 self._holdings.report_renewal(began)
                 self._storage.beats.write(self.agent_id, self._beat)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Iterable
 from functools import partial
 from operator import itemgetter
 from typing import Any
@@ -135,7 +136,12 @@ class AgentDirectory(Closable):
         Raises:
             StorageError: The directory cannot be read.
         """
-        active = [agent for agent in self.agents() if agent["status"] == ACTIVE]
+        self._require_open()
+        active = self._registry.active()
+        if self._summary is not None:
+            foreign = self._summary.foreign_agents(set(self._storage.agent_ids()))
+            active += [agent for agent in foreign if agent["status"] == ACTIVE]
+        active.sort(key=itemgetter("agent_id"))
         return [agent for agent in active if capability is None or capability in agent["capabilities"]]
 
     def agents(self) -> list[dict[str, Any]]:
@@ -167,7 +173,7 @@ class AgentDirectory(Closable):
         """
         self._require_open()
         result = self._tasks.result(check_name("task", task_id))
-        return None if result is None else self._describe(result)
+        return None if result is None else self._describe([result])[0]
 
     def get_results(self, task_id: str) -> list[dict[str, Any]]:
         """Return every agent's result for a task, starting with the first one published.
@@ -175,13 +181,13 @@ class AgentDirectory(Closable):
         Damaged and untrusted results are listed with `result` None, a `status` other than "ok", and a `problem`.
         """
         self._require_open()
-        return [self._describe(result) for result in self._tasks.results(check_name("task", task_id))]
+        return self._describe(self._tasks.results(check_name("task", task_id)))
 
     def results(self) -> list[dict[str, Any]]:
         """Return every result of every task, as `get_results` does but without the `result` key."""
         self._require_open()
         tasks = self._tasks.task_ids()
-        described = [self._describe(result) for task_id in tasks for result in self._tasks.results(task_id)]
+        described = self._describe(result for task_id in tasks for result in self._tasks.results(task_id))
         return [{name: value for name, value in result.items() if name != "result"} for result in described]
 
     def tasks(self) -> list[dict[str, Any]]:
@@ -198,9 +204,14 @@ class AgentDirectory(Closable):
         self._require_open()
         return self._tasks.describe_all()
 
-    def _describe(self, stored: StoredResult) -> dict[str, Any]:
-        agent = None if stored.error else self._registry.usable(stored.result.agent_id)
-        return stored.describe() | {"registered": agent is not None and agent.signed.signer == stored.signer}
+    def _describe(self, results: Iterable[StoredResult]) -> list[dict[str, Any]]:
+        described = [stored.describe() | {"registered": False} for stored in results]
+        trusted = [result for result in described if result["status"] == "ok"]
+        agents = self._registry.usable(list({result["agent_id"] for result in trusted}))
+        for result in trusted:
+            agent = agents.get(result["agent_id"])
+            result["registered"] = agent is not None and agent.signed.signer == result["signer"]
+        return described
 
     def wait_result(self, task_id: str, timeout: float | None = None) -> dict[str, Any]:
         """Wait until a task has a result, and return it as `get_result` does.

@@ -98,15 +98,15 @@ class Leases:
         patience = outage + 2 * expiry  # an outage does not excuse a lease that had long expired
         return age < patience or self._leases.written_within(name, patience)
 
-    def horizon(self, expiry_of: Callable[[str], float]) -> int | None:
-        """Return the earliest horizon of the live leases, if any has one. `expiry_of` takes the id of an agent."""
-        leases = self._all()
+    def horizon(self, expiries_of: Callable[[list[str]], Mapping[str, float]]) -> int | None:
+        """Return the earliest horizon of the live leases, if any has one. `expiries_of` takes the ids of agents."""
         now = self._clock.refresh()
-        beats = self._leases.read_many([name for name, _, _ in leases])
+        leases = [(name, owner, beat) for name, owner, beat in self._read_all() if beat.horizon]
+        expiries = expiries_of(list({owner for _, owner, _ in leases}))
         horizons = [
             beat.horizon
-            for (name, owner, _), beat in zip(leases, beats, strict=True)
-            if beat is not None and beat.horizon and self._alive_until(name, beat, expiry_of(owner), now)
+            for name, owner, beat in leases
+            if self._alive_until(name, beat, expiries[owner], now)
         ]
         return min(horizons, default=None)
 
@@ -132,11 +132,17 @@ class Leases:
     def remove_expired(self, expiries: Mapping[str, float], holders: Container[str]) -> None:
         """Remove the expired leases of the agents in `expiries`. Those in `holders` hold tasks, and may be busy."""
         now = self._clock.refresh()
-        for name, owner, _ in self._all():
-            if owner in expiries and (beat := self._leases.read(name)) is not None:
+        for name, owner, beat in self._read_all():
+            if owner in expiries:
                 patience = expiries[owner] * (MAX_EXPIRIES if owner in holders else 1)
                 if now - beat.at >= patience * 1000 and not self._leases.written_within(name, patience):
                     self._leases.remove(name)
+
+    def _read_all(self) -> list[tuple[str, str, Heartbeat]]:
+        """The name, agent id and heartbeat of each lease."""
+        leases = self._all()
+        beats = self._leases.read_many([name for name, _, _ in leases])
+        return [(name, owner, beat) for (name, owner, _), beat in zip(leases, beats, strict=True) if beat]
 
     def _all(self) -> list[tuple[str, str, str]]:
         """The name, agent id and instance of each lease."""

@@ -64,6 +64,7 @@ class AgentClock:
     def __init__(self, seconds: Callable[[], float], clock: Clock) -> None:
         self._seconds = seconds
         self.wall = clock.wall
+        self.is_real = clock is SYSTEM
 
     def now(self) -> int:
         return int(self._seconds() * 1000)
@@ -202,7 +203,7 @@ class VolumeClock(AgentClock):
         A process that starts while the clock stands still, or after it was restored, lags behind older processes until
         they publish their time. Meanwhile its heartbeats look old to them, and only file times can tell otherwise.
         """
-        if self._clock is not SYSTEM:  # file times do not follow a replaced clock
+        if not self.is_real:  # file times do not follow a replaced clock
             return False
         try:
             now = _kernel_time() if self._one_clock else self._volume_time()
@@ -329,7 +330,7 @@ def write_in_place(path: Path, data: bytes = b"", flags: int = 0) -> None:
 
 
 _LINE = re.compile(
-    rb"laila beat 1 (?P<instance>[0-9a-f]{32}) (?P<count>[0-9]{15}) (?P<at>[0-9]{15})"
+    rb"laila beat 1 (?P<instance>[0-9a-f]{32}) (?P<count>[0-9]{15}) (?P<at>[0-9]{15}) (?P<expiry>[0-9]{10})"
     rb"(?: (?P<horizon>[0-9]{15}):(?P<held>(?:[0-9a-f]{8})*+))? (?P<checksum>[0-9a-f]{8})\n"
 )
 _MAX_SIZE = 16 << 20
@@ -352,6 +353,7 @@ class Heartbeat:
         at: The time in milliseconds by the storage's clock.
         held: For a lease, the `task_digest` of each task that its process holds.
         horizon: For a lease, the time from which on clean-up must spare finished tasks, or 0.
+        expiry: For an agent, that of its registration in milliseconds. Readers skip the registrations of dead agents.
     """
 
     instance: str
@@ -359,9 +361,10 @@ class Heartbeat:
     at: int
     held: frozenset[int] = frozenset()
     horizon: int = 0
+    expiry: int = 0
 
     def encode(self) -> bytes:
-        text = f"laila beat 1 {self.instance} {self.count:015d} {self.at:015d}"
+        text = f"laila beat 1 {self.instance} {self.count:015d} {self.at:015d} {self.expiry:010d}"
         if self.held or self.horizon:
             text += f" {self.horizon:015d}:" + "".join(f"{digest:08x}" for digest in self.held)
         line = text.encode("ascii")
@@ -398,4 +401,11 @@ class Heartbeat:
         digits = match["held"] or b""
         held = frozenset(int(digits[start : start + 8], 16) for start in range(0, len(digits), 8))
         horizon = int(match["horizon"] or 0)
-        return cls(match["instance"].decode(), int(match["count"]), int(match["at"]), held, horizon)
+        return cls(
+            match["instance"].decode(),
+            int(match["count"]),
+            int(match["at"]),
+            held,
+            horizon,
+            int(match["expiry"]),
+        )

@@ -22,6 +22,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import math
 import os
 import time
 from collections.abc import Callable, Collection, Iterator, Sequence
@@ -49,6 +50,10 @@ TASKS = "tasks"
 _LEASES = "leases"
 _KEPT = "kept"
 _MAX_REMEMBERED = 10_000
+_REGISTRATIONS_PER_READ = 256
+"""With the most metadata, this many are about as large as the largest result."""
+_EXPIRY_STEP = 1.1
+"""The status byte of a heartbeat is its expiry in milliseconds, as an exponent of this: 228 for 30 days."""
 _MIN_SURVEY = 8
 """The fewest new tasks for which asking about all at once is cheaper than asking about each."""
 _SURVEY_FACTOR = 12
@@ -81,10 +86,12 @@ class PoolStorage(AgentStorage):
     def agent_ids(self) -> list[str]:
         return self._table.names(AGENTS)
 
-    def registration(self, agent_id: str, *, expected: bool) -> Record | None:
-        key = f"{AGENTS}/{check_name('agent', agent_id)}"
-        (row,) = self._table.get([key])
-        return row and Record(bytes(row.value), f"{self.location}#{key}")
+    def registrations(self, agent_ids: Sequence[str], *, expected: bool) -> Iterator[Record | None]:
+        keys = [f"{AGENTS}/{check_name('agent', agent_id)}" for agent_id in agent_ids]
+        for start in range(0, len(keys), _REGISTRATIONS_PER_READ):
+            batch = keys[start : start + _REGISTRATIONS_PER_READ]
+            for key, row in zip(batch, self._table.get(batch), strict=True):
+                yield row and Record(bytes(row.value), f"{self.location}#{key}")
 
     @contextlib.contextmanager
     def changing(self, agent_id: str) -> Iterator[RegistrationChange]:
@@ -115,17 +122,24 @@ class _HeartbeatRows:
     def names(self) -> list[str]:
         return self.table.names(self.space)
 
+    def recent_names(self) -> list[str]:
+        if not self.clock.is_real:  # the times in a listing do not follow a replaced clock
+            return self.names()
+        now = self.clock.now() / 1000 - self.table.info().resolution  # the margin that `_parse` grants
+        return [
+            row.name
+            for row in self.table.listing(self.space)
+            if not row.status_byte or now < row.written_before + _EXPIRY_STEP**row.status_byte / 1000
+        ]
+
     def read(self, name: str) -> Heartbeat | None:
-        return self._read(f"{self.space}/{name}")
+        return self.read_many([name])[0]
 
     def read_many(self, names: Sequence[str]) -> list[Heartbeat | None]:
         return list(map(self._parse, self.table.get([f"{self.space}/{name}" for name in names])))
 
     def next_change(self, name: str) -> Wait:
         return self.table.next_change(f"{self.space}/{name}", patient=True)
-
-    def _read(self, key: str) -> Heartbeat | None:
-        return self._parse(self.table.get([key])[0])
 
     def _parse(self, row: StoredRow | None) -> Heartbeat | None:
         if row is None:
@@ -143,7 +157,8 @@ class _HeartbeatRows:
         return replace(beat, at=self.early.get(beat, latest))
 
     def write(self, name: str, beat: Heartbeat) -> None:
-        self.table.put(f"{self.space}/{name}", ANY_VERSION, beat.encode())
+        summary = bytes([math.ceil(math.log(beat.expiry, _EXPIRY_STEP))]) if beat.expiry else b""
+        self.table.put(f"{self.space}/{name}", ANY_VERSION, beat.encode(), summary)
 
     def remove(self, name: str) -> None:
         self.table.delete(f"{self.space}/{name}", ANY_VERSION)
@@ -152,7 +167,7 @@ class _HeartbeatRows:
 
     def written_within(self, name: str, seconds: float) -> bool:
         now = self.clock.now()
-        beat = self._read(f"{_KEPT}/{name}")
+        beat = self._parse(self.table.get([f"{_KEPT}/{name}"])[0])
         return beat is not None and now - beat.at < seconds * 1000
 
     def renewal(self, name: str) -> Callable[[], object] | None:

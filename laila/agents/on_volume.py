@@ -48,10 +48,15 @@ class VolumeStorage(AgentStorage):
     def agent_ids(self) -> list[str]:
         return names_in(self.files.agents, SUFFIX)
 
-    def registration(self, agent_id: str, *, expected: bool) -> Record | None:
-        path = str(self.files.registration(agent_id))
-        data = self.files.read_bytes(path, expected=expected)
-        return None if data is None else Record(data, path)
+    def registrations(self, agent_ids: Sequence[str], *, expected: bool) -> Iterator[Record | None]:
+        for agent_id in agent_ids:
+            path = str(self.files.registration(agent_id))
+            try:
+                data = self.files.read_bytes(path, expected=expected)
+            except ArtifactError as error:
+                yield Record(b"", path, error)
+            else:
+                yield None if data is None else Record(data, path)
 
     @contextlib.contextmanager
     def changing(self, agent_id: str) -> Iterator[RegistrationChange]:
@@ -80,6 +85,9 @@ class _HeartbeatFiles:
 
     def names(self) -> list[str]:
         return names_in(self.directory, self.suffix, checked=False)
+
+    def recent_names(self) -> list[str]:
+        return self.names()  # file times may come from any machine's clock
 
     def read(self, name: str) -> Heartbeat | None:
         path = self._path(name)

@@ -12,11 +12,12 @@ deregistered, was closed, or has sent no heartbeat within its expiry.
 
 from __future__ import annotations
 
-import contextlib
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any
 
+from laila.agents.liveness import Heartbeat
 from laila.agents.records import (
     ACTIVE,
     GONE,
@@ -27,6 +28,7 @@ from laila.agents.records import (
 )
 from laila.agents.signatures import SignedFile, status_of
 from laila.agents.storage import AgentStorage, RegistrationChange
+from laila.agents.task_logs import Record
 from laila.artifacts import create_maif
 from laila.artifacts.signing import agent_id_of
 from laila.errors import (
@@ -39,9 +41,10 @@ from laila.errors import (
     StorageError,
     UntrustedSigner,
 )
-from laila.system.name_rules import refuse_case_clash
+from laila.system.name_rules import is_name, refuse_case_clash
 
 _ATTEMPTS = 5  # another process may register after an invalid file was moved to quarantine
+_MAX_SEEN = 10_000
 EXPIRED = "expired"
 _CLOSED = 0
 """The count in the last heartbeat of an agent that was closed."""
@@ -53,6 +56,14 @@ class SignedRegistration:
 
     registration: Registration
     signed: SignedFile
+
+
+@dataclass(frozen=True, slots=True)
+class _LastHeartbeats:
+    """The heartbeats of some agents, and the time just before they were read."""
+
+    now: int
+    by_agent: Mapping[str, Heartbeat | None]
 
 
 def describe_agent(
@@ -91,10 +102,33 @@ class AgentRegistry:
         Raises UntrustedSigner, Unsigned, ArtifactCorrupt, RolledBack (a newer one was seen before),
         StorageError.
         """
-        seen = self._seen.get(agent_id)  # first, because another thread may see a newer one meanwhile
-        record = self._storage.registration(agent_id, expected=expected)
-        if record is None:
-            return None
+        ((_, found),) = self._find_many([agent_id], expected=expected, untrusted_ok=untrusted_ok)
+        if isinstance(found, ArtifactError | BadName):
+            raise found
+        return found
+
+    def _find_many(
+        self, agent_ids: Sequence[str], *, expected: bool = False, untrusted_ok: bool = False
+    ) -> Iterator[tuple[str, SignedRegistration | ArtifactError | BadName | None]]:
+        """Yield each id with what `find` would return or raise for it. Raises StorageError."""
+        earlier = list(
+            map(self._seen.get, agent_ids)
+        )  # first, because another thread may see newer ones meanwhile
+        records = self._storage.registrations(agent_ids, expected=expected)
+        for agent_id, seen, record in zip(agent_ids, earlier, records, strict=True):
+            if record is None:
+                yield agent_id, None
+                continue
+            try:
+                yield agent_id, self._verified(agent_id, record, seen, untrusted_ok=untrusted_ok)
+            except (ArtifactError, BadName) as error:
+                yield agent_id, error
+
+    def _verified(
+        self, agent_id: str, record: Record, seen: SignedRegistration | None, *, untrusted_ok: bool
+    ) -> SignedRegistration:
+        if record.error is not None:
+            raise record.error
         path = record.location
         signed = self._signatures.verify(record.data, path, untrusted_ok=untrusted_ok)
         if seen is not None and seen.signed == signed:
@@ -114,16 +148,20 @@ class AgentRegistry:
                 path=path,
             )
         stored = SignedRegistration(registration, signed)
+        if len(self._seen) >= _MAX_SEEN:
+            self._seen.clear()
         if signed.trust_reason:
             self._seen[agent_id] = stored
         return stored
 
-    def usable(self, agent_id: str) -> SignedRegistration | None:
-        """The registration of an agent; None unless it is valid and trusted. Raises StorageError."""
-        try:
-            return self.find(agent_id)
-        except (ArtifactError, BadName):  # public MAIF programs do not check names
-            return None
+    def usable(self, agent_ids: Sequence[str], *, expected: bool = False) -> dict[str, SignedRegistration]:
+        """The registrations of these agents that are valid and trusted, by id. Raises StorageError."""
+        valid_ids = list(filter(is_name, agent_ids))  # public MAIF programs do not check names
+        return {
+            agent_id: found
+            for agent_id, found in self._find_many(valid_ids, expected=expected)
+            if isinstance(found, SignedRegistration)
+        }
 
     def all(self) -> list[dict[str, Any]]:
         """Every agent that has a registration of its own. Raises StorageError."""
@@ -132,22 +170,36 @@ class AgentRegistry:
         agent_ids = self._storage.agent_ids()
         for removed in set(self._seen).difference(agent_ids):
             self._seen.pop(removed, None)
-        for agent_id in agent_ids:
-            try:
-                agent = self.find(agent_id, expected=True)
-            except ArtifactError as error:
-                descriptions.append(describe_agent(agent_id, status_of(error), str(error)))
-            else:
-                stored += [agent] if agent is not None else []
+        for agent_id, found in self._find_many(agent_ids, expected=True):
+            if isinstance(found, SignedRegistration):
+                stored.append(found)
+            elif isinstance(found, ArtifactError):
+                descriptions.append(describe_agent(agent_id, status_of(found), str(found)))
+            elif found is not None:
+                raise found
         return descriptions + self.describe(stored)
 
-    def describe(self, agents: list[SignedRegistration]) -> list[dict[str, Any]]:
-        """The agents with their status and the age of their last heartbeats. Raises StorageError."""
-        ages = self._ages(agents)
+    def active(self) -> list[dict[str, Any]]:
+        """The active agents. Only those with a recent heartbeat have their registration read. Raises StorageError."""
+        last = self._last_heartbeats(self._storage.beats.recent_names())
+        recent = [
+            agent_id
+            for agent_id, beat in last.by_agent.items()
+            if beat is None or last.now - beat.at < beat.expiry
+        ]
+        agents = self.describe(list(self.usable(recent, expected=True).values()), last)
+        return [agent for agent in agents if agent["status"] == ACTIVE]
+
+    def describe(
+        self, agents: list[SignedRegistration], last: _LastHeartbeats | None = None
+    ) -> list[dict[str, Any]]:
+        """The agents with their status and the age of their `last` heartbeats. Raises StorageError."""
         not_gone = [agent.registration for agent in agents if agent.registration.status != GONE]
+        agent_ids = [agent.agent_id for agent in not_gone]
+        ages = self._ages(agents, last or self._last_heartbeats(agent_ids))
         expiries = [agent.expiry for agent in not_gone if ages[agent.agent_id] < agent.expiry]
         if expiries and self._clock.settle(max(expiries)):
-            ages = self._ages(agents)
+            ages = self._ages(agents, self._last_heartbeats(agent_ids))
         descriptions = []
         wall = self._clock.wall()
         for agent in agents:
@@ -159,21 +211,20 @@ class AgentRegistry:
             descriptions.append(describe_agent(registration.agent_id, status, stored=agent) | times)
         return descriptions
 
-    def _ages(self, agents: list[SignedRegistration]) -> dict[str, float]:
-        """Seconds since each agent's last heartbeat."""
-        # The clock is read before the heartbeats, in case this process is paused in between.
-        now = self._clock.refresh()
-        last = {agent.registration.agent_id: self._last_alive(agent.registration) for agent in agents}
-        now = max([now, *last.values()])
-        self._clock.advance_to(now)
-        return {agent_id: max(0, now - at) / 1000 for agent_id, at in last.items()}
+    def _last_heartbeats(self, agent_ids: Sequence[str]) -> _LastHeartbeats:
+        now = self._clock.refresh()  # first, in case this process is paused in between
+        beats = self._storage.beats.read_many(agent_ids)
+        return _LastHeartbeats(now, dict(zip(agent_ids, beats, strict=True)))
 
-    def _last_alive(self, registration: Registration) -> int:
-        """The last time, by the volume's clock, at which the agent was certainly alive."""
-        if registration.status == GONE:
-            return registration.at
-        beat = self._storage.beats.read(registration.agent_id)
-        return registration.at if beat is None else max(beat.at, registration.at)
+    def _ages(self, agents: list[SignedRegistration], last: _LastHeartbeats) -> dict[str, float]:
+        """Seconds since each agent was last certainly alive."""
+        alive_at = {}
+        for registration in (agent.registration for agent in agents):
+            beat = None if registration.status == GONE else last.by_agent[registration.agent_id]
+            alive_at[registration.agent_id] = max(registration.at, 0 if beat is None else beat.at)
+        now = max([last.now, *alive_at.values()])
+        self._clock.advance_to(now)
+        return {agent_id: max(0, now - at) / 1000 for agent_id, at in alive_at.items()}
 
     # -- writing, by an agent ----------------------------------------------------------------------------
 
@@ -237,23 +288,25 @@ class AgentRegistry:
     def remove_unless_active(self, agent_id: str, min_age: float) -> bool:
         """Remove an agent that has expired or deregistered, unless it was alive within `min_age` seconds."""
         with self._storage.changing(agent_id) as change:
-            if (stored := self._removable(agent_id)) is None:
+            if not (agents := self._removable([agent_id])):
                 return False
-            (agent,) = self.describe([stored])
-            return agent["status"] != ACTIVE and agent["age"] >= min_age and change.remove()
+            return agents[0]["status"] != ACTIVE and agents[0]["age"] >= min_age and change.remove()
 
-    def removable_expiries(self) -> dict[str, float]:
-        """Return the expiry of each agent that this one may remove once it has expired."""
-        agents = {agent_id: self._removable(agent_id) for agent_id in self._storage.agent_ids()}
-        return {agent_id: stored.registration.expiry for agent_id, stored in agents.items() if stored}
+    def removable(self) -> list[dict[str, Any]]:
+        """Describe the agents that this one may remove once they have expired."""
+        return self._removable(self._storage.agent_ids())
 
-    def _removable(self, agent_id: str) -> SignedRegistration | None:
-        """Return a registration if it is trusted, or if this agent belongs to a cluster and its signer to none."""
-        if (stored := self.usable(agent_id)) or self._signatures.signer.certificate is None:
-            return stored
-        with contextlib.suppress(ArtifactError, BadName):
-            stored = self.find(agent_id, untrusted_ok=True)
-        return stored if stored and stored.signed.certificate is None else None
+    def _removable(self, agent_ids: Sequence[str]) -> list[dict[str, Any]]:
+        """Describe the trusted agents, and if this one belongs to a cluster, also those that belong to none."""
+        has_cluster = self._signatures.signer.certificate is not None
+        return self.describe(
+            [
+                found
+                for _, found in self._find_many(list(filter(is_name, agent_ids)), untrusted_ok=has_cluster)
+                if isinstance(found, SignedRegistration)
+                and (found.signed.trust_reason or found.signed.certificate is None)
+            ]
+        )
 
     def _current(self, change: RegistrationChange, agent_id: str) -> SignedRegistration | None:
         """The current registration. A damaged or untrusted one is moved to quarantine."""
@@ -261,7 +314,7 @@ class AgentRegistry:
             return self.find(agent_id, expected=True)
         except ArtifactError as error:
             if isinstance(error, UntrustedSigner) and self._signatures.signer.certificate is None:
-                record = self._storage.registration(agent_id, expected=True)
+                (record,) = self._storage.registrations([agent_id], expected=True)
                 if (
                     record
                     and self._signatures.verify(record.data, record.location, untrusted_ok=True).certificate

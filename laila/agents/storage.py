@@ -5,7 +5,7 @@ The caller has checked all names. All methods raise the errors of the storage.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from typing import Protocol
 
@@ -24,6 +24,9 @@ class Heartbeats(Protocol):
     def read_many(self, names: Sequence[str]) -> list[Heartbeat | None]: ...
     def write(self, name: str, beat: Heartbeat) -> None: ...
     def remove(self, name: str) -> None: ...
+    def recent_names(self) -> list[str]:
+        """Return the names, perhaps without some whose heartbeats are older than their `expiry`."""
+
     def written_within(self, name: str, seconds: float) -> bool:
         """Whether a heartbeat is known to be younger than this, whatever time it contains."""
 
@@ -62,7 +65,9 @@ class AgentStorage(Protocol):
         """Return the time for a heartbeat, in milliseconds."""
 
     def agent_ids(self) -> list[str]: ...
-    def registration(self, agent_id: str, *, expected: bool) -> Record | None: ...
+    def registrations(self, agent_ids: Sequence[str], *, expected: bool) -> Iterator[Record | None]:
+        """Yield the registration of each agent, in few requests. `expected` ones are missing only after a retry."""
+
     def changing(self, agent_id: str) -> AbstractContextManager[RegistrationChange]:
         """Begin a change of the registration that is read after this call."""
 

@@ -334,6 +334,14 @@ class TagListing(ABC):
         """Return each record together with the tag that a listing shows for it."""
 
 
+class DatedListing(ABC):
+    """A backend whose listings show when each record was written, and whose reads take a request each."""
+
+    @abstractmethod
+    def dates_from(self, prefix: str) -> Iterable[tuple[str, int, float]]:
+        """Return the keys of `keys_from`, each with its `packed_size` and the latest time of its last write."""
+
+
 class Transaction(Backend):
     """One attempt at a transaction: it notes what was read, and collects the writes."""
 

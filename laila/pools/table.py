@@ -22,6 +22,7 @@ Rows are no entries: listings omit them, and they never expire. `PoolTable` belo
 from __future__ import annotations
 
 import hashlib
+import math
 import os
 import time
 from abc import abstractmethod
@@ -37,7 +38,7 @@ import msgspec
 from laila.codec import Buffer, Encoded
 from laila.errors import BadConfig, Busy, Closed, Corrupt, StorageError
 from laila.pools import record_format
-from laila.pools.backend import Backend, Searchable, Tagged, before_change
+from laila.pools.backend import Backend, DatedListing, Searchable, Tagged, before_change
 from laila.pools.changes import Changes
 from laila.pools.entries import record_digest
 from laila.pools.expiry import recent_time
@@ -89,6 +90,19 @@ class StoredRow(NamedTuple):
     version: str
     summary: bytes = b""
     value: Buffer = b""
+
+
+class ListedRow(NamedTuple):
+    """A row's name, and the hints that a listing gives about it.
+
+    Attributes:
+        status_byte: That of the row, or 0 if the listing does not show it.
+        written_before: A Unix time by the server's clock, or infinity if the listing shows none.
+    """
+
+    name: str
+    status_byte: int = 0
+    written_before: float = math.inf
 
 
 class TableInfo(NamedTuple):
@@ -192,6 +206,10 @@ class Table(Closable):
         """Return the summary of a row, or None if there is no row. The version can cost a read of the value."""
         (row,) = self.get([key], values=False)
         return row and row.summary
+
+    def listing(self, space: str) -> list[ListedRow]:
+        """Return the `names` of a space. Where each read is a request, as on S3, they come with hints."""
+        return list(map(ListedRow, self.names(space)))
 
     def next_change(self, key: str, *, patient: bool = False) -> Callable[[float], bool]:
         """Return a function that waits like `wait`, for the given seconds, until a row is no longer as it is now.
@@ -472,6 +490,19 @@ class PoolTable(DirectTable):
         heads = self._heads([prefix + name + TABLE_ROW for name in hashed]) if hashed else ()
         long_names = [head.key.partition("/")[2] for head in heads if head]
         return sorted([*names.difference(hashed), *filter(None, long_names)])
+
+    def listing(self, space: str) -> list[ListedRow]:
+        if not isinstance(self._backend, DatedListing):
+            return super().listing(space)
+        prefix = f"{_PREFIX}{space}/"
+        rows = {}
+        for key, size, written_before in self._backend.dates_from(prefix):
+            if key.startswith(prefix) and key.endswith(TABLE_ROW):
+                name = key[len(prefix) : -len(TABLE_ROW)]
+                rows[name] = ListedRow(name, size % _BYTE_VALUES, written_before)
+        if any(name.startswith(_HASHED) for name in rows):
+            return [rows.get(name, ListedRow(name)) for name in self.names(space)]
+        return sorted(rows.values())
 
     def applications(self, space: str) -> list[str]:
         prefix = f"{_PREFIX}{space}{APPLICATION_SEPARATOR}"

@@ -17,7 +17,7 @@ from laila.codec import Buffer
 from laila.errors import Closed, LailaError, OutcomeUnknown, QuorumLost, StorageError
 from laila.pools.backend import MAYBE_CHANGED, may_have_run
 from laila.pools.lock_queue import LockCall, Reply, Submission
-from laila.pools.table import StoredRow, Table, TableInfo
+from laila.pools.table import ListedRow, StoredRow, Table, TableInfo
 from laila.system.servers import interrupts
 
 T = TypeVar("T")
@@ -98,6 +98,9 @@ class RetryingTable(Table):
 
     def names(self, space: str, limit: int | None = None) -> list[str]:
         return self._repeat(partial(self._table.names, space, limit))
+
+    def listing(self, space: str) -> list[ListedRow]:
+        return self._repeat(partial(self._table.listing, space))
 
     def applications(self, space: str) -> list[str]:
         return self._repeat(partial(self._table.applications, space))

@@ -271,7 +271,7 @@ def test_beats_are_small_and_checked(tmp_path: Path) -> None:
     inode = path.stat().st_ino
     for count in range(5):
         write_in_place(path, Heartbeat(beat.instance, count, 10**14).encode())
-    assert (path.stat().st_ino, path.stat().st_size) == (inode, 87)
+    assert (path.stat().st_ino, path.stat().st_size) == (inode, 98)
     line = path.read_bytes()
     for torn in (line[:-1], line[:70] + beat.encode()[70:], b"x" + line, b"", b"x" * 108, line.replace(b"1 ", b"2 ", 1),
                  Heartbeat(beat.instance, 1, 10**14 + 1).encode()):  # fmt: skip

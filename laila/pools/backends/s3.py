@@ -44,6 +44,7 @@ from laila.pools.backend import (
     MAX_KEY_BYTES,
     Backend,
     BatchRemoving,
+    DatedListing,
     Peek,
     PoolIdentity,
     Searchable,
@@ -115,6 +116,7 @@ _PROBE_PREFIX = "temporary-"
 _PROBE_SUFFIX = ".probe"
 _PATIENCE_FACTOR = 5
 """A request in a race waits for the others this many times as long as a write takes."""
+_TIME_RESOLUTION = 1.0  # seconds, of the Date header and of the times in listings
 _RETRY_DELAY = 0.2  # seconds; it doubles with each try
 _REASONS = {
     "AccessDenied": "EACCES", "InvalidAccessKeyId": "EACCES", "SignatureDoesNotMatch": "EACCES", "403": "EACCES",
@@ -230,7 +232,7 @@ class S3Pool(Pool):
         self.bucket = self.backend.bucket
 
 
-class S3Backend(Backend, BatchRemoving, Searchable, Served, Shared, Tagged, TagListing):
+class S3Backend(Backend, BatchRemoving, DatedListing, Searchable, Served, Shared, Tagged, TagListing):
     durability = "depends on the server"
     peeks_cheaply = True
     writes_in_order = False
@@ -263,7 +265,7 @@ class S3Backend(Backend, BatchRemoving, Searchable, Served, Shared, Tagged, TagL
         self.where = options.pool_at(with_options(bucket, place))
         login = "the key in AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY" if self._login else ""
         self.argument = StoreArgument(options.pool_at(with_options(bucket, self._options | place)), login)
-        self.clock = ServerClock.of(self._server_time, resolution=1.0)
+        self.clock = ServerClock.of(self._server_time, resolution=_TIME_RESOLUTION)
 
     def write(self, records: Mapping[str, Encoded], *, replace: bool = True) -> None:
         batch = encode_records(self, records)
@@ -452,9 +454,12 @@ class S3Backend(Backend, BatchRemoving, Searchable, Served, Shared, Tagged, TagL
         return [None if size == len(_TOMBSTONE) else size for size in map(sizes.get, names)]
 
     def keys_from(self, prefix: str) -> Iterator[str]:
-        start = file_name(prefix.encode()).removesuffix(RECORD_SUFFIX)
-        names = (listed["Key"].removeprefix(self._prefix) for listed in self._list(start))
-        return buffers.foreseen(filter(None, (decode_file_name(name, MAX_NAME) for name in names)), len)
+        return buffers.foreseen((key for key, _, _ in self.dates_from(prefix)), len)
+
+    def dates_from(self, prefix: str) -> Iterator[tuple[str, int, float]]:
+        for listed in self._list(file_name(prefix.encode()).removesuffix(RECORD_SUFFIX)):
+            if key := decode_file_name(listed["Key"].removeprefix(self._prefix), MAX_NAME):
+                yield key, listed["Size"], listed["LastModified"].timestamp() + _TIME_RESOLUTION
 
     def peek(self, keys: Sequence[str]) -> list[Peek | None]:
         return peek_many(self._beginnings, encode_keys(self, keys))
