@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import functools
 import hashlib
-from binascii import hexlify
+from binascii import unhexlify
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -45,7 +45,10 @@ Record = TypeVar("Record")
 _MAX_CACHED_FILES = 20_000
 _MAX_CACHED_SIZE = 16 << 10
 _KEY_FIELD = b'"public_key": "'
-_KEY_DIGITS = 64
+_CERTIFICATE_FIELD = b'"voucher": "'
+_KEY_SIZE = 32
+_SPOT_CHECKS = 4
+"""How many keys have their first file verified by `looks_trusted`. With all, N workers would verify N * N files."""
 
 
 def status_of(error: ArtifactError) -> str:
@@ -101,8 +104,7 @@ class Signatures:
     def __init__(self, trust: TrustSet) -> None:
         self._trust = trust
         self._known: dict[bytes, SignedFile] = {}
-        self._trusted_keys: dict[bytes, tuple[bytes, bytes]] = {}
-        """Each key that signed a trusted file, and the certificate in that file, by the hex digits of the key."""
+        self._spot_checked: set[bytes] = set()
 
     @property
     def own_key(self) -> str:
@@ -137,7 +139,6 @@ class Signatures:
             signed = replace(signed, trust_reason=reason)
         if len(self._known) >= _MAX_CACHED_FILES:
             self._known.clear()
-            self._trusted_keys.clear()
         if len(data) <= _MAX_CACHED_SIZE:
             self._known[digest] = signed
         if not untrusted_ok:
@@ -159,24 +160,21 @@ class Signatures:
             raise_for(untrusted(self._trust, key, signed.certificate, signer_label=label), location, key)
 
     def looks_trusted(self, data: bytes) -> bool:
-        """Whether a file has a valid checksum, and names a trusted key. Only the first file of a key is verified.
+        """Whether a file has a valid checksum, and names a trusted key. Only a few files are verified.
 
         This detects damage and strangers in a small part of the time of `verify`. It does not detect a forgery, so the
         content of the file must not be used.
         """
         if not data.endswith(pack_footer(len(data), hashlib.sha256(data[:-FOOTER]).digest())):
             return False
-        key_at = data.rfind(_KEY_FIELD) + len(_KEY_FIELD)
-        if known := self._trusted_keys.get(data[key_at : key_at + _KEY_DIGITS]):
-            key, certificate = known
-            # The same key may also have signed without the secret.
-            if hexlify(certificate) in data and self._trust.trusts(key, certificate or None):
-                return True
-        try:
-            signed = self.verify(data, "")
-        except ArtifactError:
+        key = _last_hex_field(data, _KEY_FIELD)
+        certificate = _last_hex_field(data, _CERTIFICATE_FIELD)
+        if key is None or len(key) != _KEY_SIZE or not self._trust.trusts(key, certificate):
             return False
-        self._trusted_keys[signed.signer.encode()] = bytes.fromhex(signed.signer), signed.certificate or b""
+        if key not in self._spot_checked and len(self._spot_checked) < _SPOT_CHECKS:
+            if self.intact(data) is None:
+                return False
+            self._spot_checked.add(key)
         return True
 
     def is_certified_like_own(self, data: bytes) -> bool:
@@ -193,6 +191,17 @@ class Signatures:
 def is_labeled(data: bytes, title: str, name: str) -> bool:
     """Whether a file's header says that it was signed with this title and name. Nothing is verified."""
     return did_field(_label(title, name)) in data[:SIGNED_PART]
+
+
+def _last_hex_field(data: bytes, field: bytes) -> bytes | None:
+    """Return the value of a JSON field without parsing the file, or None if it is missing, empty or not in hex."""
+    if (start := data.rfind(field)) < 0:
+        return None
+    start += len(field)
+    try:
+        return unhexlify(data[start : data.index(b'"', start)]) or None
+    except ValueError:
+        return None
 
 
 def _label(title: str, name: str) -> str:

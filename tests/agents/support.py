@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import subprocess
+from collections import Counter
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -46,6 +48,22 @@ def ids(agents: list[dict[str, Any]]) -> list[str]:
 
 def task_statuses(agent: DistributedAgent) -> dict[str, str]:
     return {task["task_id"]: task["status"] for task in agent.tasks()}
+
+
+def counted(monkeypatch: pytest.MonkeyPatch, owner: type, *methods: str) -> Counter[str]:
+    """Return a counter of the calls of these methods from now on."""
+
+    def counting(name: str, method: Callable[..., Any]) -> Callable[..., Any]:
+        def call(*arguments: Any, **options: Any) -> Any:
+            calls[name] += 1
+            return method(*arguments, **options)
+
+        return call
+
+    calls = Counter[str]()
+    for name in methods:
+        monkeypatch.setattr(owner, name, counting(name, getattr(owner, name)))
+    return calls
 
 
 def flip(path: Path, at: int) -> None:

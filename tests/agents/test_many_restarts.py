@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -15,27 +14,13 @@ from laila.pools import MemoryPool
 from laila.pools.backends.s3 import S3Backend
 from laila.pools.table import PoolTable
 from laila.tables.opening import Storage, open_pool
-from tests.agents.support import ids
+from tests.agents.support import counted, ids
 from tests.support.clock import ManualClock
 from tests.support.waiting import wait_until
 from tests.tables.storages import S3, SEAWEEDFS, opened_storage
 
 Make = Callable[..., DistributedAgent]
 FORMER = 12
-
-
-def counted(monkeypatch: pytest.MonkeyPatch, owner: type, *methods: str) -> Counter[str]:
-    def counting(name: str, method: Callable[..., Any]) -> Callable[..., Any]:
-        def call(*arguments: Any, **options: Any) -> Any:
-            calls[name] += 1
-            return method(*arguments, **options)
-
-        return call
-
-    calls = Counter[str]()
-    for name in methods:
-        monkeypatch.setattr(owner, name, counting(name, getattr(owner, name)))
-    return calls
 
 
 def after_restarts(make: Make, storage: Storage) -> DistributedAgent:

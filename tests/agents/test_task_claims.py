@@ -16,6 +16,7 @@ from pathlib import Path
 import pytest
 
 from laila.agents import DistributedAgent
+from laila.agents.signatures import Signatures
 from laila.artifacts.layout import FOOTER, pack_footer
 from laila.errors import (
     AlreadyPublished,
@@ -25,7 +26,7 @@ from laila.errors import (
 )
 from laila.system.identity import Identity
 from laila.system.secret import new_secret
-from tests.agents.support import WAIT_TIMEOUT, flip, ids, seed_class, task_statuses
+from tests.agents.support import WAIT_TIMEOUT, counted, flip, ids, seed_class, task_statuses
 from tests.support.clock import ManualClock
 from tests.support.forked import Forked
 
@@ -327,6 +328,20 @@ def test_a_known_key_finishes_only_its_own_task_and_only_with_the_secret(make: M
     shutil.copy(shared / "results" / "certified.maif", shared / "results" / "copied.maif")
     reader = make("reader", identity=Identity.ephemeral(), secret=secret)
     assert reader.pending_tasks(["certified", "uncertified", "copied"]) == ["uncertified", "copied"]
+
+
+def test_skipping_the_results_of_many_workers_verifies_few(
+    make: Make, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    secret = new_secret()
+    tasks = [f"task-{number}" for number in range(8)]
+    for task in tasks:
+        make(f"for-{task}", identity=Identity.ephemeral(), secret=secret).publish_result(task, {})
+    make("stranger", identity=Identity.ephemeral()).publish_result("foreign", {})
+    reader = make("reader", secret=secret)
+    calls = counted(monkeypatch, Signatures, "verify")
+    assert (reader.pending_tasks(tasks), calls["verify"]) == ([], 4)
+    assert reader.pending_tasks(["foreign"]) == ["foreign"]
 
 
 def test_a_forged_result_is_never_returned_and_then_runs_again(
