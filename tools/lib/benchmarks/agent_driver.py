@@ -9,9 +9,12 @@ import secrets
 import sys
 import tempfile
 import time
+from collections.abc import Callable, Iterable
 from concurrent.futures import ProcessPoolExecutor
 from dataclasses import dataclass
+from multiprocessing.synchronize import Barrier
 from pathlib import Path
+from typing import Any
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
@@ -22,6 +25,10 @@ from .processes import begin_child
 from .works import Numbers, check
 
 SECRET = secrets.token_hex(32)
+TIMEOUT = 300.0
+FORK = multiprocessing.get_context("fork")
+_registered: list[Barrier] = []
+"""The barrier of the current workers. They must inherit it, because it cannot be pickled."""
 
 
 @dataclass(slots=True)
@@ -33,16 +40,30 @@ class Usage:
     tasks: int = 0
 
 
-def unfinished(agent: DistributedAgent, tasks: list[str]) -> list[str]:
-    if hasattr(agent, "pending_tasks"):
-        pending = agent.pending_tasks(tasks)
-        random.shuffle(pending)
-        return pending
-    return [task for task in tasks if agent.get_result(task) is None]  # the build of --against
+def new_agent(storage: Any, agent_id: str = "", **options: Any) -> DistributedAgent:
+    """Return an agent with a new key. Its id is that of this process by default."""
+    key = Ed25519PrivateKey.generate()
+    return DistributedAgent(
+        agent_id or f"worker-{os.getpid()}", storage, identity=key, secret=SECRET, **options
+    )
 
 
-def work(folder: str, count: int) -> Usage:
-    """Run the worker loop with a new key until all tasks have finished."""
+def serve(agent: DistributedAgent, function: Callable[[str], dict[str, Any]], tasks: Iterable[str]) -> None:
+    """Run the worker loop: `agent.run`, or the one that the documentation of an --against build has instead."""
+    if hasattr(agent, "run"):
+        agent.run(function, tasks)
+        return
+    for pending in [tasks] if isinstance(tasks, list) else ([task] for task in tasks):
+        while pending := agent.pending_tasks(pending):
+            random.shuffle(pending)
+            for task in pending:
+                if agent.claim_task(task):
+                    agent.publish_result(task, function(task))
+            time.sleep(0.1)
+
+
+def work(storage: str, count: int) -> Usage:
+    """Run the worker loop, once all workers have registered, until all tasks have finished."""
     usage = Usage()
     fsync = os.fsync
 
@@ -50,27 +71,26 @@ def work(folder: str, count: int) -> Usage:
         usage.fsyncs += 1
         fsync(descriptor)
 
-    pending = [f"task-{number}" for number in range(count)]
-    key = Ed25519PrivateKey.generate()
-    with DistributedAgent(f"worker-{os.getpid()}", folder, identity=key, secret=SECRET) as agent:
+    def empty(task: str) -> dict[str, Any]:
+        usage.tasks += 1
+        return {}
+
+    with new_agent(storage) as agent:
         agent.start_heartbeat()
+        _registered[0].wait(TIMEOUT)
         os.fsync = counted_fsync  # type: ignore[assignment]  # laila only passes descriptors
         began = time.process_time()
-        while pending := unfinished(agent, pending):
-            for task in pending:
-                if agent.claim_task(task):
-                    agent.publish_result(task, {})
-                    usage.tasks += 1
-            time.sleep(0.1)
+        serve(agent, empty, [f"task-{number}" for number in range(count)])
         usage.seconds = time.process_time() - began
         os.fsync = fsync
     return usage
 
 
-def run(folder: str, count: int, processes: int) -> Usage:
+def run(storage: str, count: int, processes: int) -> Usage:
     """Run workers in new processes, and return their total usage."""
-    with ProcessPoolExecutor(processes, multiprocessing.get_context("fork")) as executor:
-        used = list(executor.map(work, [folder] * processes, [count] * processes))
+    _registered[:] = [FORK.Barrier(processes)]
+    with ProcessPoolExecutor(processes, FORK) as executor:
+        used = list(executor.map(work, [storage] * processes, [count] * processes))
     return Usage(
         sum(usage.seconds for usage in used),
         sum(usage.fsyncs for usage in used),

@@ -5,7 +5,6 @@ from __future__ import annotations
 from functools import partial
 from typing import Any
 
-from . import older_build
 from .bars import Bar
 from .facts import Facts
 from .group import Group, Plan, Table, interleaved
@@ -46,13 +45,8 @@ GROUP = Group(
     works=tuple(TASKS),
     tables=TABLES,
     references=(),
-    note="Each build runs the worker loop of its own documentation. The ratio bars expect an --against build without "
-    "pending_tasks.",
-    bars=(
-        Bar("workers.four", 3, older_build.NAME),
-        Bar("workers.cost", 1, at_most=True),
-        Bar("restart.rate", 20, older_build.NAME),
-    ),
+    note="Each build runs the worker loop of its own documentation.",
+    bars=(Bar("workers.cost", 1, at_most=True),),
     steps=partial(interleaved, CONTENDERS),
     do=do,
 )

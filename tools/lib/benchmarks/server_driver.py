@@ -1,86 +1,195 @@
-"""Runs agents and stores on a real server: `python -m benchmarks.server_driver FUNCTION COUNT`."""
+"""Runs laila's agents and stores on real servers: `python -m benchmarks.server_driver WORK COUNT`."""
 
 from __future__ import annotations
 
 import contextlib
-import importlib
-import multiprocessing
+import itertools
 import statistics
-import sys
 import tempfile
+import threading
 import time
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from typing import Any
 
+import laila
 from laila import DistributedAgent, SharedArtifactStore
+from laila.errors import NotFound
+from laila.pools import MemoryPool, PostgresPool
+from laila.tables.opening import open_pool
 
-from . import agent_driver, environments
-from .driver import say
-from .processes import begin_child
+from . import agent_driver
+from .agent_driver import FORK, SECRET, TIMEOUT, new_agent, serve
+from .server_works import (
+    RUNNING_ELSEWHERE,
+    WORKERS,
+    forked,
+    idle_rate,
+    main,
+    pauses,
+    rates,
+)
+from .servers import Counted, counted_storages, replicas, server
 from .works import Numbers, check
 
-WORKERS = 4
 FEW = 100
-SERVERS = {
-    "postgres": ("tests.locks.servers", "DurablePostgresServer"),
-    "s3": ("tests.pools.seaweedfs", "SeaweedServer"),
-}
-
-
-@contextlib.contextmanager
-def server(kind: str) -> Iterator[Any]:
-    """Start one of the test suite's servers, with its data on a disk."""
-    sys.path.append(str(environments.CHECKOUT))
-    tempfile.tempdir = "/var/tmp"  # noqa: S108  # PostgreSQL has a user of its own, who cannot enter the run's folder
-    module, name = SERVERS[kind]
-    with contextlib.closing(getattr(importlib.import_module(module), name)()) as running:
-        tempfile.tempdir = None
-        running.start()
-        yield running
-
-
-def rate_at(address: str, count: int) -> Numbers:
-    began = time.perf_counter()
-    check(agent_driver.run(address, count, WORKERS).tasks == count, "not every task ran exactly once")
-    return {"rate.tasks": count / (time.perf_counter() - began)}
-
-
-def directory_rate(count: int) -> Numbers:
-    return rate_at(tempfile.mkdtemp(), count)
+CROWD = 100
+RUNNING = 40
+RESTARTS = 300
+JOBS = "jobs/"
+_EXPIRED = 3.0
+"""Seconds after which an agent with the shortest expiry is certainly dead, even by the coarse clock of S3."""
+_WORK = 0.05
+"""Seconds for which a task runs, so that its reader is waiting when it ends."""
 
 
 def rate(count: int) -> Numbers:
+    with server("postgres") as postgres, rates(postgres, count) as numbers:
+        check(
+            agent_driver.run(postgres.url, count, WORKERS).tasks == count, "not every task ran exactly once"
+        )
+    return numbers
+
+
+def crowd(count: int) -> Numbers:
+    few, many = (agent_driver.run(tempfile.mkdtemp(), count, workers) for workers in (WORKERS, CROWD))
+    check(few.tasks == many.tasks == count, "not every task ran exactly once")
+    return {
+        "crowd.few": 1000 * few.seconds / count,
+        "crowd.many": 1000 * many.seconds / count,
+        "crowd.growth": many.seconds / few.seconds,
+    }
+
+
+def latency(count: int) -> Numbers:
     with server("postgres") as postgres:
-        return rate_at(postgres.url, count)
+        on_postgres = _latencies(postgres.url, lambda: {"pool": PostgresPool(postgres.url)}, count)
+    with replicas(SECRET) as nodes:
+
+        def first_node() -> dict[str, Any]:
+            return {"pool": "cluster", "policy": laila.add_peer(min(nodes), SECRET)}
+
+        on_nodes = _latencies(f"laila://{','.join(nodes)}/cluster", first_node, count)
+    return {
+        f"latency.{leg}_{storage}": 1000 * statistics.median(seconds)
+        for storage, legs in (("postgres", on_postgres), ("nodes", on_nodes))
+        for leg, seconds in legs.items()
+    }
 
 
-def procrastinate_rate(count: int) -> Numbers:
-    import psycopg
+def _latencies(address: str, connect: Callable[[], dict[str, Any]], count: int) -> dict[str, list[float]]:
+    """Return the seconds from each new task to its start in another process, and from its end to its reader."""
+    starts = FORK.Queue()
 
-    procrastinate = importlib.import_module("procrastinate")
+    def function(task: str) -> dict[str, Any]:
+        starts.put(time.monotonic())
+        time.sleep(_WORK)
+        return {"ended": time.monotonic()}
 
-    async def empty() -> None:
-        pass
+    def work() -> None:
+        with new_agent(address) as worker:
+            serve(worker.start_heartbeat(), function, _new_tasks(worker, connect()))
 
-    with server("postgres") as postgres:
-        queue = procrastinate.App(connector=procrastinate.PsycopgConnector(conninfo=postgres.url))
-        task = queue.task(name="empty")(empty)
-        with queue.open():
-            queue.schema_manager.apply_schema()
-            task.batch_defer(*[{}] * count)
-        fork = multiprocessing.get_context("fork")
-        processes = [fork.Process(target=lambda: queue.run_worker(wait=False)) for _ in range(WORKERS)]
-        began = time.perf_counter()
-        for process in processes:
-            process.start()
-        for process in processes:
-            process.join()
-        seconds = time.perf_counter() - began
-        with psycopg.connect(postgres.url) as connection:
-            done = connection.execute("SELECT FROM procrastinate_jobs WHERE status = 'succeeded'").rowcount
-    check(done == count, "not every task has succeeded")
-    return {"rate.tasks": count / seconds}
+    seconds: dict[str, list[float]] = {"start": [], "result": []}
+    with forked(work), new_agent(address) as reader:
+        target = connect()
+        for number in pauses(count):
+            began = time.monotonic()
+            laila.memorize(laila.constant(number, nickname=f"{JOBS}{number}"), **target).wait()
+            seconds["start"].append(starts.get(timeout=TIMEOUT) - began)
+            ended = reader.wait_result(str(number), TIMEOUT)["result"]["ended"]
+            seconds["result"].append(time.monotonic() - ended)
+    return seconds
+
+
+def _new_tasks(worker: DistributedAgent, target: dict[str, Any]) -> Iterator[str]:
+    if hasattr(worker, "run"):
+        yield from (str(entry.data) for entry in laila.watch(prefix=JOBS, **target))
+    for number in itertools.count():  # an --against build asks as often as its worker loop does
+        while True:
+            with contextlib.suppress(NotFound):
+                yield str(laila.remember(f"{JOBS}{number}", **target).data)
+                break
+            time.sleep(0.1)
+
+
+def idle(storages: dict[str, Counted], seconds: int) -> Numbers:
+    """Count the requests of a worker whose tasks all run elsewhere, in all storages at the same time."""
+    tasks = [f"long-{number}" for number in range(RUNNING_ELSEWHERE)]
+    ready = FORK.Semaphore(0)
+
+    def hold(address: str) -> None:
+        holders = [new_agent(address, f"holder-{task}").start_heartbeat() for task in tasks]
+        check(all(map(DistributedAgent.claim_task, holders, tasks)), "a new task was taken")
+        ready.release()
+        threading.Event().wait()
+
+    def wait(address: str) -> None:
+        worker = new_agent(address).start_heartbeat()
+        ready.release()
+        serve(worker, lambda task: {}, tasks)
+
+    with contextlib.ExitStack() as stack:
+        for step in (
+            [partial(hold, storage.uncounted) for storage in storages.values()],
+            [partial(wait, storage.address) for storage in storages.values()],
+        ):
+            for function in step:
+                stack.enter_context(forked(function))
+            check(all(ready.acquire(timeout=TIMEOUT) for _ in step), "a worker did not start")
+        with ThreadPoolExecutor(len(storages)) as threads:
+            per_minute = list(threads.map(partial(idle_rate, seconds=seconds), storages.values()))
+    return {f"counts.idle_{name}": rate for name, rate in zip(storages, per_minute, strict=True)}
+
+
+def look(storages: dict[str, Counted]) -> Numbers:
+    """Count the requests with which a worker finds out that all its tasks are running."""
+    tasks = [f"running-{number}" for number in range(RUNNING)]
+    numbers = {}
+    for name, storage in storages.items():
+        with (
+            new_agent(storage.uncounted, "busy", expiry=600) as busy,
+            new_agent(storage.address, "looking", expiry=600) as looking,
+        ):
+            check(all(map(busy.start_heartbeat().claim_task, tasks)), "a new task was taken")
+            check(not looking.start_heartbeat().claim_task(tasks[0]), "a running task was taken over")
+            before = storage.requests()
+            check(
+                not any(map(looking.claim_task, looking.pending_tasks(tasks))),
+                "a running task was taken over",
+            )
+            numbers[f"counts.look_{name}"] = float(storage.requests() - before)
+    return numbers
+
+
+def restarts(storages: dict[str, Counted]) -> Numbers:
+    """Count the requests of `get_active_agents` where one agent is alive, and many have expired."""
+    for storage in storages.values():
+        with contextlib.ExitStack() as stack:
+            shared: Any = storage.uncounted
+            if not shared.startswith("laila://"):
+                shared = stack.enter_context(open_pool(shared))  # connecting takes longer than registering
+            for number in range(RESTARTS):
+                with new_agent(shared, f"former-{number}", expiry=0.1) as former:
+                    former.register()
+    time.sleep(_EXPIRED)
+    numbers = {}
+    for name, storage in storages.items():
+        with new_agent(storage.address, "current") as current:
+            current.register()
+            before = storage.requests()
+            active = [agent["agent_id"] for agent in current.get_active_agents()]
+            numbers[f"counts.restarts_{name}"] = float(storage.requests() - before)
+        check(active == ["current"], f"the active agents are {active}")
+    return numbers
+
+
+def counts(seconds: int) -> Numbers:
+    """Run the workloads that count requests. They share their servers, which take long to start."""
+    with counted_storages(SECRET) as storages:
+        return idle(storages("idle"), seconds) | look(storages("look")) | restarts(storages("restarts"))
 
 
 def requests(count: int) -> Numbers:
@@ -91,7 +200,7 @@ def requests(count: int) -> Numbers:
         with sent.get_lock():
             sent.value += 1
 
-    sent = multiprocessing.Value("q")
+    sent = FORK.Value("q")
     BUILTIN_HANDLERS.append(("before-send.s3", note))
     numbers = {}
     with server("s3") as s3:
@@ -104,9 +213,6 @@ def requests(count: int) -> Numbers:
 
 def fill(agent: DistributedAgent, store: SharedArtifactStore, address: str, count: int) -> None:
     """Store this many tasks and artifacts. Those that are never read are copies, because signing would take minutes."""
-    from laila.pools import MemoryPool
-    from laila.tables.opening import open_pool
-
     for number in range(FEW):
         agent.publish_result(f"name-{number}", {})
         store.create(f"name-{number}", "text")
@@ -151,9 +257,4 @@ def scale(count: int) -> Numbers:
 
 
 if __name__ == "__main__":
-    begin_child()
-    works = {work.__name__: work for work in (rate, directory_rate, procrastinate_rate, requests, scale)}
-    try:
-        say(dict(works[sys.argv[1]](int(sys.argv[2]))))
-    except Exception as error:  # any failure is reported
-        say({"error": f"{type(error).__name__}: {error}"})
+    main(rate, latency, crowd, counts, requests, scale)
