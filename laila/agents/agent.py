@@ -205,6 +205,7 @@ class DistributedAgent(AgentDirectory):
         self._beat = Heartbeat(uuid.uuid4().hex, 0, 0, expiry=math.ceil(self.expiry * 1000))
         self._registration: Registration | None = None
         self._heartbeat_thread: HeartbeatThread | None = None
+        self._heartbeats_since = -math.inf
         self._holdings = Holdings(self._storage, self.expiry)
         self._releases = Watch(self._leases.next_release)
         self._workers: set[Worker] = set()
@@ -300,6 +301,7 @@ class DistributedAgent(AgentDirectory):
                     self.heartbeat, period, self.expiry / HEARTBEATS_PER_EXPIRY, self.agent_id
                 )
                 self._leases.own_heartbeats = self._heartbeat_thread
+                self._heartbeats_since = self._clock.monotonic()
         self._start_keeper()
         if self._closed:  # by another thread or a signal handler, which has missed this thread
             self.close()
@@ -411,8 +413,7 @@ class DistributedAgent(AgentDirectory):
     @_interruptible
     def _prepare_run(self) -> None:
         """Store the horizon of a new worker loop, and let it watch the other workers before it takes anything over."""
-        if (thread := self._heartbeat_thread) is not None:
-            self._leases.watching_since = thread.started_at
+        self._leases.watching_since = self._heartbeats_since
         if self._holdings.leases:
             self._send_heartbeat()
         self._own_claim()

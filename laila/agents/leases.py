@@ -84,7 +84,7 @@ class Leases:
         age = (now - beat.at) / 1000
         if age < expiry:
             return beat.at + math.ceil(expiry * 1000)
-        if (rest := self.watching_since + expiry - time.monotonic()) > 0:
+        if (rest := self.watching_since + expiry - self._clock.monotonic()) > 0:
             return now + math.ceil(rest * 1000)
         if self._leases.written_within(name, expiry) or self._is_excused(name, age, expiry):
             return now + math.ceil(expiry * 1000 / _LOOKS_PER_EXPIRY)

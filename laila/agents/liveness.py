@@ -64,6 +64,7 @@ class AgentClock:
     def __init__(self, seconds: Callable[[], float], clock: Clock) -> None:
         self._seconds = seconds
         self.wall = clock.wall
+        self.monotonic = clock.now
         self.is_real = clock is SYSTEM
 
     def now(self) -> int:
@@ -276,8 +277,7 @@ class HeartbeatThread:
         self.interval = interval
         self.last_error: LailaError | None = None
         self._max_gap = interval + tolerance
-        self.started_at = time.monotonic()
-        self._succeeded_at = self.started_at
+        self._succeeded_at = time.monotonic()
         self._outage = (-math.inf, -math.inf)
         self._beat = weakref.WeakMethod(beat)
         self._stop = threading.Event()
