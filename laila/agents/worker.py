@@ -131,6 +131,7 @@ class Worker:
                 self._persist(self._begin)
                 while self._step():
                     pass
+                self._withdraw_horizon()
         except Closed:
             if not agent._closed:
                 raise
@@ -281,6 +282,12 @@ class Worker:
     def _set_horizon(self, at: int) -> None:
         # The clock of another process may lag behind this one's by the time between two heartbeats.
         self._agent._holdings.horizons[self] = max(1, at - int(self._agent.expiry * 1000))
+
+    def _withdraw_horizon(self) -> None:
+        """Let a clean-up that follows this run remove its tasks."""
+        del self._agent._holdings.horizons[self]
+        with contextlib.suppress(LailaError):  # then the next heartbeat does it
+            self._agent.heartbeat()
 
     # -- working -----------------------------------------------------------------------------------------
 
