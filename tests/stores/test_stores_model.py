@@ -1,4 +1,6 @@
-"""Stores and agents against a plain model, through restarts, new keys, rotations, forks and lost directories.
+"""Stores and agents against a plain model, through restarts, new keys, rotations, forks, clean-up and lost directories.
+
+On servers there are outages too, and failovers that lose the last writes.
 
 Each seed is one random walk. After every step, one of the nodes must read exactly what the model has. A failure shows
 the steps that led to it.
@@ -12,8 +14,11 @@ import itertools
 import multiprocessing
 import os
 import random
+import re
 import shutil
+import threading
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -23,7 +28,10 @@ from laila import DistributedAgent
 from laila.artifacts import Artifact
 from laila.errors import AlreadyPublished, LockLost
 from laila.maif import load_maif
+from laila.pools import SqlitePool
 from laila.system.clock import Clock
+from laila.tables import retrying_table
+from laila.tables.opening import open_pool
 from tests.stores.machines import (
     CombinedSite,
     Site,
@@ -32,22 +40,27 @@ from tests.stores.machines import (
     command,
 )
 from tests.support.effort import amount
+from tests.support.lossy_proxy import LossyProxy
 from tests.tables.storages import POSTGRES, S3
 
 pytestmark = pytest.mark.real
 
 NAMES = ("plan", "notes")
 EXPIRY = 3600.0
+TIMEOUT = 120.0
 DEAD_CHILD = "a dead child"
 
 
 class SharedClock(Clock):
     """Time passes only when a step says so."""
 
-    seconds = 0.0
+    seconds = 10 * EXPIRY
 
     def now(self) -> float:
         return self.seconds
+
+    def wall(self) -> float:
+        return 1_800_000_000 + self.seconds
 
 
 @dataclass
@@ -55,6 +68,7 @@ class Model:
     texts: dict[str, list[str]] = field(default_factory=dict)
     results: dict[str, str] = field(default_factory=dict)
     """The agent that has finished each task."""
+    finished_at: dict[str, float] = field(default_factory=dict)
     holders: dict[str, str] = field(default_factory=dict)
 
 
@@ -98,6 +112,7 @@ class Walk(contextlib.ExitStack):
     def steps(self) -> list[Callable[[Node, str], None]]:
         steps = [self.replace, self.edit, self.load, self.put_loaded, self.claim, self.publish] * 2
         steps += [self.remove, self.release, self.publish_unregistered, self.clean_up]
+        steps += [self.work, self.clean_up_beside_a_worker]
         steps += [self.restart, self.rotate, self.fork, self.let_time_pass, self.delete_cache]
         if self.site.kind == "replicated":
             return [*steps, self.empty_a_replica]
@@ -115,7 +130,7 @@ class Walk(contextlib.ExitStack):
         return f"number-{next(self.numbers)}"
 
     def open_agent(self, agent_id: str) -> DistributedAgent:
-        return DistributedAgent(agent_id, self.site.jobs, expiry=EXPIRY, clock=self.clock)
+        return DistributedAgent(agent_id, self.site.jobs, expiry=EXPIRY, max_attempts=100, clock=self.clock)
 
     def start(self, agent_id: str, machine: str) -> None:
         if (old := self.nodes.get(agent_id)) is not None:
@@ -184,9 +199,18 @@ class Walk(contextlib.ExitStack):
 
     # -- tasks --
 
+    def new_task(self) -> str:
+        self.tasks.append(self.unique())
+        return self.tasks[-1]
+
+    def finish(self, task: str, agent_id: str) -> None:
+        self.model.holders.pop(task, None)
+        self.model.results[task] = agent_id
+        self.model.finished_at[task] = self.clock.seconds
+
     def some_task(self) -> str:
         if self.random.random() < 0.3:
-            self.tasks.append(self.unique())
+            self.new_task()
         return self.random.choice(self.tasks[-3:])
 
     def claim(self, node: Node, name: str) -> None:
@@ -206,24 +230,76 @@ class Walk(contextlib.ExitStack):
         for task, holder in list(self.model.holders.items()):
             with contextlib.nullcontext() if holder == node.agent.agent_id else pytest.raises(LockLost):
                 node.agent.publish_result(task, {})
-                self.model.results[task] = self.model.holders.pop(task)
+                self.finish(task, holder)
 
     def publish_unregistered(self, node: Node, name: str) -> None:
         """A job publishes once, and its next run registers with another key."""
-        task = self.unique()
-        self.tasks.append(task)
+        task = self.new_task()
         with self.site.machine(self.unique(), self.secret), self.open_agent("job") as job:
             job.publish_result(task, {})
         with self.site.machine(self.unique(), self.secret), self.open_agent("job") as job:
             job.register()
             job.deregister()
-        self.model.results[task] = "job"
+        self.finish(task, "job")
+
+    def run_worker(self, agent: DistributedAgent, tasks: list[str], work: Callable[[], object]) -> list[str]:
+        """Return the tasks that a worker has run."""
+
+        def function(task: str) -> dict[str, object]:
+            ran.append(task)
+            try:
+                work()
+            except Exception as error:  # the worker would only log it
+                pytest.fail(repr(error))
+            self.finish(task, agent.agent_id)
+            return {}
+
+        ran: list[str] = []
+        watchdog = threading.Timer(TIMEOUT, agent.close)
+        watchdog.start()
+        try:
+            summary = agent.run(function, tasks)
+        finally:
+            watchdog.cancel()
+        assert (summary.finished, summary.published) == (len(tasks), len(ran)), summary
+        return ran
+
+    def work(self, node: Node, name: str) -> None:
+        self.new_task()
+        tasks = [task for task in self.tasks if task not in self.model.holders]
+        unfinished = [task for task in tasks if task not in self.model.results]
+        assert sorted(self.run_worker(node.agent, tasks, lambda: None)) == sorted(unfinished)
 
     def clean_up(self, node: Node, name: str) -> None:
         assert not set(node.agent.remove_expired_agents()) & set(self.nodes)
-        if self.random.random() < 0.5:
-            assert sorted(node.agent.remove_tasks("finished")) == sorted(self.model.results)
-            self.model.results.clear()
+        age = self.random.choice([0, EXPIRY, 3 * EXPIRY])
+        old = [
+            task for task in self.model.results if self.clock.seconds - self.model.finished_at[task] >= age
+        ]
+        assert sorted(node.agent.remove_tasks("finished", older_than=age)) == sorted(old)
+        for task in old:
+            del self.model.results[task]
+
+    def clean_up_beside_a_worker(self, node: Node, name: str) -> None:
+        """While a worker is busy with one task, another finishes the next, and removes all results that it may."""
+
+        def overtake() -> None:
+            for task in tasks:
+                if task not in overtaken and other.claim_task(task):
+                    overtaken.append(task)
+                    other.publish_result(task, {})
+                    self.finish(task, other.agent_id)
+            self.let_time_pass(node, name)
+            for task in other.remove_tasks("finished", older_than=EXPIRY):
+                del self.model.results[task]
+
+        other = self.other_than(node).agent
+        tasks = [self.new_task(), self.new_task()]
+        overtaken: list[str] = []
+        assert sorted(self.run_worker(node.agent, tasks, overtake) + overtaken) == sorted(tasks)
+
+    def other_than(self, node: Node) -> Node:
+        return next(other for other in self.nodes.values() if other is not node)
 
     def let_time_pass(self, node: Node, name: str) -> None:
         """Both agents are punctual, but only just."""
@@ -352,6 +428,7 @@ class CombinedWalk(Walk):
             assert self.site.restore(file, "--overwrite", "--also-accept", self.site.secret(secret)) == 0
         self.model.texts |= copy.deepcopy(model.texts)
         self.model.results |= model.results
+        self.model.finished_at |= model.finished_at
         self.loaded.clear()
 
     def delete_volume(self, node: Node, name: str) -> None:
@@ -361,15 +438,128 @@ class CombinedWalk(Walk):
             self.check(each)
         for other in NAMES:
             self.remove(node, other)
-        node.agent.remove_tasks("finished")
+        node.agent.remove_tasks("finished", older_than=0)
         self.model.results.clear()
+
+
+class ServerSite(CombinedSite):
+    """A site whose server is behind a proxy. `pool` reaches its records directly."""
+
+    def __init__(self, root: Path, kind: str) -> None:
+        super().__init__(root, kind)
+        self.pool = self.enter_context(
+            SqlitePool(self.volume) if kind == "nodes" else open_pool(self.address)
+        )
+        before, port, after = re.split(r"(?<=127\.0\.0\.1:)(\d+)", self.address)
+        self.proxy = self.enter_context(LossyProxy(int(port)))
+        self.address = self._storage = f"{before}{self.proxy.port}{after}"
+
+    @contextlib.contextmanager
+    def writes_that_get_lost(self) -> Iterator[None]:
+        """Put all records back after the block, with their versions, as the promotion of a lagging standby does."""
+        backend = self.pool.backend
+        keys = backend.keys()
+        records = {key: record for key, record in zip(keys, backend.read(keys), strict=True) if record}
+        yield
+        backend.remove(list(set(backend.keys()).difference(records)))
+        backend.write(records)
+
+
+class ServerWalk(CombinedWalk):
+    """The server has outages, and fails over to a standby that lacks the last writes."""
+
+    site: ServerSite
+
+    def choose(self, count: int) -> Iterator[Callable[[Node, str], None]]:
+        """Even a short walk has each of these faults."""
+        faults = [self.fail_over, self.outage, self.start_after_an_outage, self.clean_up_beside_a_worker]
+        self.random.shuffle(faults)
+        for number, step in enumerate(super().choose(count), 1):
+            yield step
+            if faults and number % 5 == 0:
+                yield faults.pop()
+
+    def steps(self) -> list[Callable[[Node, str], None]]:
+        return [*super().steps(), self.fail_over, self.outage, self.start_after_an_outage]
+
+    def hold_new_task(self, node: Node) -> str:
+        task = self.new_task()
+        assert node.agent.claim_task(task)
+        self.model.holders[task] = node.agent.agent_id
+        return task
+
+    def fail_over(self, node: Node, name: str) -> None:
+        """The standby has a claim, but neither its result nor some writes around that."""
+        self.hold_new_task(node)
+        stored = copy.deepcopy(self.model)
+        others = [self.claim, self.release, self.publish, self.work, lambda each, _: each.agent.heartbeat()]
+        tail = [
+            (step, self.random.choice(list(self.nodes.values()))) for step in self.random.sample(others, 3)
+        ]
+        tail.insert(self.random.randrange(4), (self.publish, node))
+        with self.site.writes_that_get_lost():
+            for step, each in tail:
+                print("  lost:", step.__name__, each.machine)
+                step(each, name)
+        believed = self.model.holders
+        self.model = stored
+        for each in self.nodes.values():
+            each.agent.heartbeat()
+        for task, holder in believed.items():
+            if holder == DEAD_CHILD:
+                continue
+            is_stored = stored.holders.get(task) == holder
+            with contextlib.nullcontext() if is_stored else pytest.raises(LockLost):
+                self.nodes[holder].agent.publish_result(task, {})
+                self.finish(task, holder)
+            self.nodes[holder].agent.release_task(task)
+        # Nobody works on the other stored claims any longer.
+        for task, holder in list(stored.holders.items()):
+            if holder != DEAD_CHILD:
+                successor = self.other_than(self.nodes[holder]).agent
+                assert successor.claim_task(task), f"{task} is running, but {holder} has dropped it"
+                stored.holders[task] = successor.agent_id
+
+    def outage(self, node: Node, name: str) -> None:
+        """The server goes away just before a result is ready, and for longer than any call waits."""
+
+        def lose_server() -> None:
+            self.site.proxy.refuse(requests=6)
+            self.clock.seconds += 2.4 * EXPIRY
+
+        task = self.new_task()
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(retrying_table, "MAX_OUTAGE", 0.0)
+            assert self.run_worker(node.agent, [task], lose_server) == [task]
+        self.recover(node)
+
+    def start_after_an_outage(self, node: Node, name: str) -> None:
+        """A new worker reaches the server before the heartbeats of the others do."""
+        held = self.hold_new_task(node)
+        free = self.new_task()
+        self.site.proxy.refuse(requests=0)
+        self.clock.seconds += 2.4 * EXPIRY
+        with ThreadPoolExecutor(1) as thread, self.open_agent(self.unique()) as newcomer:
+            ran = thread.submit(self.run_worker, newcomer, [held, free], lambda: None)
+            node.agent.wait_result(free, TIMEOUT)
+            node.agent.heartbeat()
+            self.publish(node, name)
+            assert ran.result() == [free]
+        self.recover(node)
+
+    def recover(self, node: Node) -> None:
+        for each in self.nodes.values():
+            each.agent.heartbeat()
+        self.let_time_pass(node, "")
 
 
 @pytest.mark.thorough(but=["postgres-0"])
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.parametrize("kind", [POSTGRES, S3, "replicas", "nodes", "directory"])
 def test_they_agree_with_the_model_in_every_storage(tmp_path: Path, kind: str, seed: int) -> None:
-    with CombinedSite(tmp_path, kind) as site, CombinedWalk(site, seed) as walk:
+    has_server = kind not in ("replicas", "directory")
+    site = (ServerSite if has_server else CombinedSite)(tmp_path, kind)
+    with site, (ServerWalk if has_server else CombinedWalk)(site, seed) as walk:
         walk.run(amount(30, 60))
 
 

@@ -1,4 +1,4 @@
-"""A TCP proxy that loses one reply, delivers one request late, or falls silent, whatever the protocol."""
+"""A TCP proxy that loses one reply, delivers one request late, falls silent or refuses, whatever the protocol."""
 
 from __future__ import annotations
 
@@ -39,6 +39,8 @@ class LossyProxy(socketserver.ThreadingTCPServer):
         self._next: Mishap | None = None
         self._closing = False
         self._is_cut = False
+        self._outages = 0
+        self._refusals_left = 0
         threading.Thread(target=self.serve_forever, args=(0.02,)).start()
 
     def lose_reply(self, marker: bytes = b"", *, skip: int = 0, pause: bool = False) -> Mishap:
@@ -57,9 +59,16 @@ class LossyProxy(socketserver.ThreadingTCPServer):
         """Drop all data until `heal`, and leave the connections open, as a partition does."""
         self._is_cut = True
 
+    def refuse(self, requests: int) -> None:
+        """Close all connections, and then those of the next requests, as a server does while it restarts."""
+        with self._mutex:
+            self._outages += 1
+            self._refusals_left = requests
+
     def heal(self) -> None:
         with self._mutex:
             self._is_cut = False
+            self._refusals_left = 0
             self._next = None
 
     def finish_request(self, client: socket.socket, client_address: object) -> None:
@@ -67,9 +76,10 @@ class LossyProxy(socketserver.ThreadingTCPServer):
             other = {client: server, server: client}
             for each in other:
                 each.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            while not self._closing:
+            outages = self._outages
+            while not self._closing and outages == self._outages:
                 for source in select.select(list(other), [], [], 0.05)[0]:
-                    if not (data := source.recv(1 << 20)):
+                    if not (data := source.recv(1 << 20)) or (source is client and self._refuses()):
                         return
                     if self._is_cut:
                         continue
@@ -77,6 +87,13 @@ class LossyProxy(socketserver.ThreadingTCPServer):
                         self._break(client, server, data, mishap)
                         return
                     other[source].sendall(data)
+
+    def _refuses(self) -> bool:
+        with self._mutex:
+            if not self._refusals_left:
+                return False
+            self._refusals_left -= 1
+            return True
 
     def _mishap_for(self, data: bytes) -> Mishap | None:
         with self._mutex:
