@@ -10,6 +10,7 @@
     results/<task>.maif                          the first result of a task, for public MAIF programs
     results/.logs/<hh>/<task>.<number>.maif      a task's claims and results (task_logs.py); hh is from its crc32
     results/.leases/<agent>.<instance>.<lease>   the last heartbeat of a process that claims tasks (leases.py)
+    results/.leases/recent-results               the tasks that were finished last (recent_results.py)
     .laila/format                                the format of the directory, as in a shared store
     .laila/vouchers                              key certificates that were renewed
     .laila/staging/                              a directory for each holder of the lock
@@ -95,6 +96,7 @@ class AgentFiles(StoreDirectory):
             self.results = self.root / "results"
             self.logs = self.results / ".logs"
             self.leases = self.results / ".leases"
+            self.recent_results = self.leases / "recent-results"
             self.quarantine_dir = self.root / ".laila" / "set-aside"
             refuse_links(self.agents, self.clock, self.pending, self.new)
             refuse_links(self.results, self.logs, self.leases, self.quarantine_dir)

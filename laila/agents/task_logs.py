@@ -28,6 +28,7 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from laila.agents.recent_results import RecentResults, record_result
 from laila.agents.signed_files import REUSED_SUFFIX, AgentFiles, FencedHold
 from laila.errors import ArtifactError, LockUnavailable, StorageError
 from laila.stores.shared.store_directory import SUFFIX, names_in
@@ -128,6 +129,13 @@ class TaskLogs(ABC):
         """Return True, once, if another process is known to have claimed a task since the last survey."""
         return False
 
+    def announce_result(self, task_id: str, status_byte: int) -> None:  # noqa: B027  # optional
+        """Tell those who `follow_results` that a task has a durable result."""
+
+    def follow_results(self) -> Callable[[int], list[str]]:
+        """Return a function that names some of the tasks that got a result with a status byte since its last call."""
+        return lambda status_byte: []
+
     def public_result(self, task_id: str) -> Record | None:
         """Return the result that public MAIF programs read. They may also have written it, bypassing the log."""
         return None
@@ -192,6 +200,15 @@ class VolumeTaskLogs(TaskLogs):
             return list(self.read(task_id)), self.public_result(task_id)
 
         return polling(records, patient=patient)
+
+    def announce_result(self, task_id: str, status_byte: int) -> None:
+        if self._files.mount.one_kernel:
+            record_result(self._files.recent_results, task_id, status_byte)
+
+    def follow_results(self) -> Callable[[int], list[str]]:
+        if self._files.mount.one_kernel:
+            return RecentResults(self._files.recent_results)
+        return super().follow_results()
 
     def public_result(self, task_id: str) -> Record | None:
         return self._read(self._public_path(task_id))

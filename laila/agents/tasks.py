@@ -410,6 +410,13 @@ class Tasks:
         self._forget_former_workers()
         return states
 
+    def follow_finished(self) -> Callable[[], list[str]]:
+        """Return a function that names some of the tasks that this cluster has finished since its last call."""
+        results = self._logs.follow_results()
+        return lambda: [
+            task_id for task_id in results(self._signatures.own_status_byte) if task_id not in self._suspect
+        ]
+
     def was_taken(self, task_id: str) -> bool:
         """Return True, once, if another process is known to have claimed a task, so that a claim would be in vain."""
         if (
@@ -494,6 +501,8 @@ class Tasks:
                 break
         self._make_public(task, earlier[0] if earlier else published)
         self._logs.sync(task_id)
+        if claimed:
+            self._logs.announce_result(task_id, self._signatures.own_status_byte)
         return published
 
     def remove(self, task_id: str, status: Status, min_age: float, now: Moment) -> bool:

@@ -109,6 +109,7 @@ class Worker:
         self._doubtful: dict[str, None] = {}
         """The pending tasks whose state is unknown: new ones, and those of lost races."""
         self._unconfirmed = deque[_Published]()
+        self._recently_finished: Callable[[], list[str]] = list
         self._watched: tuple[str, Watch] | None = None
         self._looked_at = 0.0
         self._next_look = 0.0
@@ -156,6 +157,7 @@ class Worker:
         self._has_registered = True
         self._set_horizon(self._agent._clock.refresh())
         self._agent._prepare_run()
+        self._recently_finished = self._agent._tasks.follow_finished()
         self._agent._releases.add(self._on_release)
         if self._source is not None:
             self._source.start()
@@ -166,7 +168,7 @@ class Worker:
         if time.monotonic() >= self._look_time():
             self._persist(self._look_at_all)
         elif self._open:
-            self._attempt(self._open.pop())
+            self._attempt_next()
         elif self._take_names() or (self._doubtful and not self._expects_names()):
             self._persist(lambda: self._look(list(self._doubtful)))
         elif self._pending or (self._source is not None and not self._source.is_exhausted):
@@ -206,6 +208,7 @@ class Worker:
         agent._own_claim()  # this raises if the agent has lost its id
         began_at = agent._clock.now()
         self._has_news = False
+        self._end_finished()
         if self._has_release:
             self._has_release = False
             self._pending = dict.fromkeys(self._pending)
@@ -254,6 +257,7 @@ class Worker:
         """Check that the oldest results of this worker are still stored, and repeat the tasks of lost ones."""
         if not count:
             return
+        self._end_finished()  # or else the news of a lost result would end its task again
         task_ids = [published.task_id for published in list(self._unconfirmed)[:count]]
         states = self._agent._look(task_ids, {})
         for _ in task_ids:
@@ -264,6 +268,12 @@ class Worker:
                 self._finished -= 1
                 self._pending[task_id] = None
                 self._doubtful[task_id] = None
+
+    def _end_finished(self) -> None:
+        """End the tasks that other workers have announced as finished, which saves reading their results."""
+        for task_id in self._recently_finished():
+            if task_id in self._pending:
+                self._end(task_id, Status.FINISHED)
 
     def _end(self, task_id: str, status: Status) -> None:
         del self._pending[task_id]
@@ -290,6 +300,13 @@ class Worker:
             self._agent.heartbeat()
 
     # -- working -----------------------------------------------------------------------------------------
+
+    def _attempt_next(self) -> None:
+        self._end_finished()
+        while self._open:
+            if (task_id := self._open.pop()) in self._pending:
+                self._attempt(task_id)
+                return
 
     def _attempt(self, task_id: str) -> None:
         agent = self._agent

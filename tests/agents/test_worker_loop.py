@@ -22,11 +22,13 @@ import pytest
 from laila import DistributedAgent
 from laila.agents import RunSummary
 from laila.agents import worker as worker_module
+from laila.agents.task_logs import VolumeTaskLogs
 from laila.errors import BadName, BadValue, Denied, StorageError
 from laila.pools import MemoryPool, Pool
 from laila.pools.table import ANY_VERSION, PoolTable
+from laila.system.identity import Identity
 from laila.tables import retrying_table
-from tests.agents.support import WAIT_TIMEOUT, task_statuses
+from tests.agents.support import WAIT_TIMEOUT, counted, task_statuses
 from tests.locks.servers import DurablePostgresServer, started
 from tests.peering.support import SECRET
 from tests.support.clock import ManualClock
@@ -447,3 +449,24 @@ def test_a_terminal_shows_the_progress(shared: Path) -> None:
     os.close(terminal)
     assert b"50%" in shown
     assert b"1 finished, 0 failed, 1 to go; running long" in shown
+
+
+@pytest.mark.parametrize("storage", ["volume"], indirect=True)
+def test_on_one_machine_a_worker_reads_only_the_new_results_of_strangers(
+    agent_in: Make, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def overtake(task: str) -> None:
+        ran.append(task)
+        if task == "first":
+            fellow.run(lambda _: None, others)
+            stranger.run(lambda _: None, ["foreign"])
+            reads.clear()
+
+    worker, fellow = agent_in("worker"), agent_in("fellow")
+    stranger = agent_in("stranger", secret=None, identity=Identity.ephemeral())
+    others = [f"task-{number}" for number in range(30)]
+    ran: list[str] = []
+    reads = counted(monkeypatch, VolumeTaskLogs, "public_result")
+    assert worker.run(overtake, ["first", *others, "foreign"]) == RunSummary(32, 0, 0, 2)
+    assert ran == ["first", "foreign"]
+    assert reads.total() < len(others)
