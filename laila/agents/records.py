@@ -91,7 +91,7 @@ class Result:
     at: int = field(default=0, compare=False)
 
     def text(self) -> str:
-        return json.dumps(asdict(self), ensure_ascii=False)
+        return json.dumps(_fields(self), ensure_ascii=False)
 
     @classmethod
     def parse(cls, text: str) -> Result:
@@ -121,7 +121,7 @@ class Claim:
     delay: float = 0.0
 
     def text(self) -> str:
-        return json.dumps(asdict(self))
+        return json.dumps(_fields(self))
 
     @staticmethod
     @functools.lru_cache(maxsize=256)  # between two heartbeats, a process makes the same claim for all tasks
@@ -152,6 +152,11 @@ def ends_other_claim(record: Claim | Result, lease: str) -> bool:
 def marker_of(agent_id: str, sequence: int) -> str:
     """Return the name of the file that tells the summary about a changed registration."""
     return f"{agent_id}.{sequence}"
+
+
+def _fields(record: Claim | Result) -> dict[str, Any]:
+    """Like `asdict`, without its deep copy, which would take a tenth of the time of an empty task."""
+    return {name: getattr(record, name) for name in record.__slots__}
 
 
 def _object(text: str) -> dict[str, Any]:

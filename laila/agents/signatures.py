@@ -17,8 +17,9 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TypeVar
 
-from laila.artifacts import Signer, TrustSet, create_maif
+from laila.artifacts import Signer, TrustSet
 from laila.artifacts.canonical import parse_metadata
+from laila.artifacts.file_writer import signed_text
 from laila.artifacts.input_buffer import InputBuffer
 from laila.artifacts.layout import (
     FOOTER,
@@ -213,10 +214,7 @@ def _signed_by(node: str, trust_reason: str | None) -> str:
 
 
 def _sign(signer: Signer, title: str, name: str, text: str) -> bytes:
-    artifact = create_maif(_label(title, name))
-    artifact.add_text(text, title=f"{title}: {name}")
-    artifact.name_as(name, sequence=1)
-    return artifact.to_bytes(key=signer)
+    return signed_text(_label(title, name), name, f"{title}: {name}", text, signer)
 
 
 @functools.lru_cache(maxsize=256)

@@ -17,6 +17,7 @@ import os
 import secrets
 import stat
 import time
+import uuid
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field
@@ -26,12 +27,12 @@ from typing import Any
 
 from laila.artifacts import layout
 from laila.artifacts.canonical import MAX_ALL_METADATA, MerkleTree, content_hash
-from laila.artifacts.contents import PendingBlock, check_size
+from laila.artifacts.contents import PendingBlock, check_size, metadata_of, text_data
 from laila.artifacts.input_buffer import READ_UP_TO, InputBuffer
-from laila.artifacts.layout import FILE_HEADER, FOOTER, NO_HASH, NO_SIGNATURE, Block, FileHeader
+from laila.artifacts.layout import FILE_HEADER, FOOTER, NO_HASH, NO_SIGNATURE, Block, FileHeader, Version
 from laila.artifacts.provenance import Chain, sign_again
 from laila.artifacts.reading import MAX_PROVENANCE, SECURITY_CERTIFICATE, ParsedFile
-from laila.artifacts.signing import SIGNATURE_COST, Signer, did_of, run_jobs
+from laila.artifacts.signing import SIGNATURE_COST, Signer, check_agent_id, did_of, run_jobs
 from laila.codec import Buffer
 from laila.errors import ArtifactCorrupt, BadValue
 from laila.system import buffers
@@ -423,3 +424,17 @@ def _is_large(block: PendingBlock) -> bool:
 
 def _length_prefixed(section: bytes) -> bytes:
     return len(section).to_bytes(4, "big") + section
+
+
+def signed_text(agent_id: str, name: str, title: str, text: str, signer: Signer) -> bytes:
+    """Return the first version of an artifact with one text. Unlike an `Artifact`, it does not parse its output."""
+    identity = FileIdentity(
+        check_agent_id(agent_id), uuid.uuid4().bytes, uuid.uuid4().bytes, time.time_ns() // 1000
+    )
+    version = Version(name, 1, "", 0, time.time(), (signer.certificate or b"").hex())
+    contents = (
+        (b"TEXT", text_data(text), metadata_of(title, None)),
+        (b"META", version.encode(), layout.LINEAGE),
+    )
+    drafts = [PendingBlock(*content, uuid.uuid4().bytes, identity.created) for content in contents]
+    return FileWriter(identity, signer, drafts).to_bytes()
