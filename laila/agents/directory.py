@@ -227,11 +227,13 @@ class AgentDirectory(Closable):
                 are raised too; if the task can run again, only when the time is up.
         """
         pauses = self._pauses(timeout)
-        while (result := self._poll_result(task_id)) is None:
+        result = self._poll_result(task_id)
+        while result is None:
             wait, seconds = self._next_change(task_id)
             if pauses.are_over():
                 raise self._no_result(task_id, timeout)
             pauses.wait(wait, seconds)
+            result = self._poll_result(task_id, is_new=True)
         return result
 
     async def wait_result_async(self, task_id: str, timeout: float | None = None) -> dict[str, Any]:
@@ -287,11 +289,17 @@ class AgentDirectory(Closable):
             f"waited {waited:g} s for a result of task {task_id!r}; wait longer, or check that an agent works on it"
         )
 
-    def _poll_result(self, task_id: str) -> dict[str, Any] | None:
+    def _poll_result(self, task_id: str, *, is_new: bool = False) -> dict[str, Any] | None:
+        self._require_open()
         try:
-            return self.get_result(task_id)
+            stored = self._tasks.result(check_name("task", task_id))
         except ArtifactError:  # workers run a task with an unusable result again
             return None
+        if stored is None:
+            return None
+        if is_new and self._registry.was_registered(stored.result.agent_id, stored.signer):
+            return stored.describe() | {"registered": True}  # the agent has just used that key
+        return self._describe([stored])[0]
 
     def _how_to_remove_failed(self) -> str:
         if self._storage.argument is None:

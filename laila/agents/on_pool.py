@@ -266,6 +266,10 @@ class _TaskRows(TaskLogs):
     def next_change(self, task_id: str, *, patient: bool = False) -> Wait:
         return self._table.next_change(f"{TASKS}/{task_id}", patient=patient)
 
+    def assume_new(self, task_id: str) -> None:
+        self._new = {task_id}
+        self._has_many_new_tasks = False
+
     def was_taken(self, task_id: str) -> bool:
         taken = task_id in self._taken
         self._taken.discard(task_id)

@@ -163,6 +163,11 @@ class AgentRegistry:
             if isinstance(found, SignedRegistration)
         }
 
+    def was_registered(self, agent_id: str, signer: str | None) -> bool:
+        """Whether the last registration that was read for an agent has this key. It makes no request."""
+        seen = self._seen.get(agent_id)
+        return seen is not None and seen.signed.signer == signer
+
     def all(self) -> list[dict[str, Any]]:
         """Every agent that has a registration of its own. Raises StorageError."""
         descriptions: list[dict[str, Any]] = []

@@ -125,6 +125,9 @@ class TaskLogs(ABC):
         """Return a guess at a task's log that saves a read before an append. Each guess is returned once."""
         return None
 
+    def assume_new(self, task_id: str) -> None:  # noqa: B027  # optional
+        """Let `expected` guess that a task has no log."""
+
     def was_taken(self, task_id: str) -> bool:
         """Return True, once, if another process is known to have claimed a task since the last survey."""
         return False

@@ -103,6 +103,8 @@ class Worker:
         else:
             self._source = NameSource(iter(tasks), MAX_PENDING, self.wake)
         self._newest = ""
+        self._names_are_new = False
+        """Whether the last name from the iterator was that of a new task, which this worker could claim."""
         self._open: list[str] = []
         """The tasks to claim, from last to first."""
         self._is_shuffled = False
@@ -170,7 +172,7 @@ class Worker:
         elif self._open:
             self._attempt_next()
         elif self._take_names() or (self._doubtful and not self._expects_names()):
-            self._persist(lambda: self._look(list(self._doubtful)))
+            self._resolve_doubts()
         elif self._pending or (self._source is not None and not self._source.is_exhausted):
             self._persist(self._idle)
         else:
@@ -193,6 +195,15 @@ class Worker:
                 self._pending.setdefault(name)
                 self._doubtful[name] = None
         return bool(names)
+
+    def _resolve_doubts(self) -> None:
+        if self._names_are_new and list(self._doubtful) == [self._newest] and not self._pending[self._newest]:
+            # The claim of a single new name shows by itself if the task exists, so the task starts a request sooner.
+            self._doubtful.clear()
+            self._agent._storage.logs.assume_new(self._newest)
+            self._attempt(self._newest)
+        else:
+            self._persist(lambda: self._look(list(self._doubtful)))
 
     def _expects_names(self) -> bool:
         return self._source is not None and not self._source.is_exhausted and len(self._pending) < MAX_PENDING
@@ -310,10 +321,12 @@ class Worker:
 
     def _attempt(self, task_id: str) -> None:
         agent = self._agent
+        self._names_are_new = False
         if self._persist(lambda: agent._tasks.looks_finished(task_id)):
             self._end(task_id, Status.FINISHED)
         elif self._persist(partial(agent.claim_task, task_id)):
             self._work_on(task_id)
+            self._names_are_new = task_id == self._newest and task_id not in self._pending
             return
         else:
             self._doubtful[task_id] = None

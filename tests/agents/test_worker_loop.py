@@ -470,3 +470,27 @@ def test_on_one_machine_a_worker_reads_only_the_new_results_of_strangers(
     assert worker.run(overtake, ["first", *others, "foreign"]) == RunSummary(32, 0, 0, 2)
     assert ran == ["first", "foreign"]
     assert reads.total() < len(others)
+
+
+@pytest.mark.parametrize("storage", ["memory"], indirect=True)
+def test_a_single_new_name_is_claimed_without_a_look(agent_in: Make, monkeypatch: pytest.MonkeyPatch) -> None:
+    def names() -> Iterator[str]:
+        for task in ("first", "second", "finished", "third"):
+            yield task
+            reader.wait_result(task, WAIT_TIMEOUT)
+
+    def status_bytes(table: PoolTable, keys: list[str]) -> list[int | None]:
+        surveyed.extend(keys)
+        return real(table, keys)
+
+    def work(task: str) -> None:
+        surveys_before[task] = surveyed.count(f"tasks/{task}")
+
+    reader = agent_in("reader")
+    reader.publish_result("finished", {})
+    surveyed: list[str] = []
+    surveys_before: dict[str, int] = {}
+    real = PoolTable.status_bytes
+    monkeypatch.setattr(PoolTable, "status_bytes", status_bytes)
+    assert agent_in("worker").run(work, names()) == RunSummary(4, 0, 0, 3)
+    assert (list(surveys_before), surveys_before["second"]) == (["first", "second", "third"], 0)
