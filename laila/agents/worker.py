@@ -3,7 +3,7 @@
 Ann and Bob both run the list [a, b, c]:
 
 1. Each *looks* at all three, which takes one request. They are open.
-2. Both claim a. Ann wins and calls the function. Bob has met a rival, so he goes on in a random order: c, then b.
+2. Both claim a. Ann wins and calls the function. Bob has met a rival, so he goes on from a random place in the list.
 3. Bob looks at a again. It is running, under a lease that is good for 24 more seconds. He sleeps until the first of:
    a changes, any worker announces a release, the 24 seconds are over, or, with an iterator, a new name arrives.
 4. Ann dies. After the 24 seconds Bob finds that her lease has expired, takes a over, and publishes its result.
@@ -107,7 +107,8 @@ class Worker:
         """Whether the last name from the iterator was that of a new task, which this worker could claim."""
         self._open: list[str] = []
         """The tasks to claim, from last to first."""
-        self._is_shuffled = False
+        self._position = 0
+        """The index in `_open` of the task that is next."""
         self._doubtful: dict[str, None] = {}
         """The pending tasks whose state is unknown: new ones, and those of lost races."""
         self._unconfirmed = deque[_Published]()
@@ -251,7 +252,7 @@ class Worker:
             else:
                 self._pending[task_id] = state.holder
                 seconds = min(seconds, (state.until - now) / 1000)
-        self._is_shuffled = False
+        self._position = len(self._open) - 1
         self._next_look = min(self._next_look, time.monotonic() + seconds)
         return time.monotonic() + seconds
 
@@ -315,9 +316,17 @@ class Worker:
     def _attempt_next(self) -> None:
         self._end_finished()
         while self._open:
-            if (task_id := self._open.pop()) in self._pending:
+            self._position %= len(self._open)
+            task_id = self._open.pop(self._position)
+            if task_id in self._pending:
+                self._position -= 1
                 self._attempt(task_id)
                 return
+            self._jump()
+
+    def _jump(self) -> None:
+        """Go on elsewhere after meeting a rival. Workers that each keep to a stretch of the list rarely meet again."""
+        self._position = self._random.randint(0, len(self._open))
 
     def _attempt(self, task_id: str) -> None:
         agent = self._agent
@@ -330,9 +339,7 @@ class Worker:
             return
         else:
             self._doubtful[task_id] = None
-        if not self._is_shuffled:  # or else all workers would keep reaching for the same task
-            self._is_shuffled = True
-            self._random.shuffle(self._open)
+        self._jump()
 
     def _work_on(self, task_id: str) -> None:
         try:
