@@ -42,7 +42,7 @@ from laila.agents.records import (
 )
 from laila.agents.tasks import MAX_RETRY_DELAY, Moment, Status, TaskState
 from laila.agents.wakeups import Watch
-from laila.agents.worker import RunSummary, Work, Worker
+from laila.agents.worker import AgentParts, RunSummary, Work, Worker
 from laila.artifacts import Signer, TrustSet, default_identity
 from laila.artifacts.signing import agent_id_of
 from laila.errors import (
@@ -401,14 +401,34 @@ class DistributedAgent(AgentDirectory):
             )
         if isinstance(tasks, str | bytes) or not isinstance(tasks, Iterable):
             raise BadValue("tasks must be a list or an iterator of names; wrap a single name in a list")
-        worker = Worker(
-            self, function, tasks, _check_seconds("retry_delay", retry_delay, 0.0, MAX_RETRY_DELAY)
-        )
+        retry_delay = _check_seconds("retry_delay", retry_delay, 0.0, MAX_RETRY_DELAY)
+        worker = Worker(self._parts(), function, tasks, retry_delay)
         self._workers.add(worker)
         try:
             return worker.run()
         finally:
             self._workers.discard(worker)
+
+    def _parts(self) -> AgentParts:
+        return AgentParts(
+            agent_id=self.agent_id,
+            expiry=self.expiry,
+            storage=self._storage,
+            tasks=self._tasks,
+            holdings=self._holdings,
+            releases=self._releases,
+            is_closed=lambda: self._closed,
+            require_open=self._require_open_agent,
+            start_heartbeat=self.start_heartbeat,
+            start_keeper=self._start_keeper,
+            heartbeat=self.heartbeat,
+            prepare_run=self._prepare_run,
+            own_claim=self._own_claim,
+            look=self._look,
+            claim_task=self.claim_task,
+            publish_result=self.publish_result,
+            release=self._release_for_retry,
+        )
 
     @_interruptible
     def _prepare_run(self) -> None:

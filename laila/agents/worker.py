@@ -28,20 +28,20 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from dataclasses import dataclass
 from functools import partial
 from queue import Empty, SimpleQueue
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
+from laila.agents.leases import Holdings
 from laila.agents.records import Claim
-from laila.agents.tasks import Status, TaskState
+from laila.agents.storage import AgentStorage
+from laila.agents.tasks import Status, Tasks, TaskState
 from laila.agents.wakeups import NameSource, Watch
 from laila.errors import BadName, BadValue, Closed, LailaError, LockLost, StorageError
 from laila.system.display.progress import TerminalLine, on_terminal
 from laila.system.name_rules import check_name
 from laila.system.servers.interrupts import clean_up
-
-if TYPE_CHECKING:
-    from laila.agents.agent import DistributedAgent
 
 T = TypeVar("T")
 Work = Callable[[str], Mapping[str, Any] | None]
@@ -74,6 +74,29 @@ class RunSummary(NamedTuple):
     published: int
 
 
+@dataclass(frozen=True, slots=True)
+class AgentParts:
+    """What a worker uses of its `DistributedAgent`: its state, and its methods of these or similar names."""
+
+    agent_id: str
+    expiry: float
+    storage: AgentStorage
+    tasks: Tasks
+    holdings: Holdings
+    releases: Watch
+    is_closed: Callable[[], bool]
+    require_open: Callable[[], None]
+    start_heartbeat: Callable[[], object]
+    start_keeper: Callable[[], None]
+    heartbeat: Callable[[], None]
+    prepare_run: Callable[[], None]
+    own_claim: Callable[[], Claim]
+    look: Callable[[Collection[str], Mapping[str, Claim]], dict[str, TaskState]]
+    claim_task: Callable[[str], bool]
+    publish_result: Callable[[str, Mapping[str, Any]], object]
+    release: Callable[[str, BaseException | None, float], None]
+
+
 class _Terminated(SystemExit):
     def __init__(self) -> None:
         super().__init__(128 + signal.SIGTERM)
@@ -87,9 +110,7 @@ class _Published(NamedTuple):
 class Worker:
     """One call of `DistributedAgent.run`. Only `wake` may be called from another thread."""
 
-    def __init__(
-        self, agent: DistributedAgent, function: Work, tasks: Iterable[str], retry_delay: float
-    ) -> None:
+    def __init__(self, agent: AgentParts, function: Work, tasks: Iterable[str], retry_delay: float) -> None:
         self._agent = agent
         self._function = function
         self._retry_delay = retry_delay
@@ -137,11 +158,11 @@ class Worker:
                     pass
                 self._withdraw_horizon()
         except Closed:
-            if not agent._closed:
+            if not agent.is_closed():
                 raise
         finally:
-            agent._holdings.horizons.pop(self, None)
-            agent._releases.remove(self._on_release)
+            agent.holdings.horizons.pop(self, None)
+            agent.releases.remove(self._on_release)
             self._unwatch()
             if self._source is not None:
                 self._source.stop()
@@ -158,10 +179,10 @@ class Worker:
     def _begin(self) -> None:
         self._agent.start_heartbeat()
         self._has_registered = True
-        self._set_horizon(self._agent._clock.refresh())
-        self._agent._prepare_run()
-        self._recently_finished = self._agent._tasks.follow_finished()
-        self._agent._releases.add(self._on_release)
+        self._set_horizon(self._agent.storage.clock.refresh())
+        self._agent.prepare_run()
+        self._recently_finished = self._agent.tasks.follow_finished()
+        self._agent.releases.add(self._on_release)
         if self._source is not None:
             self._source.start()
 
@@ -201,7 +222,7 @@ class Worker:
         if self._names_are_new and list(self._doubtful) == [self._newest] and not self._pending[self._newest]:
             # The claim of a single new name shows by itself if the task exists, so the task starts a request sooner.
             self._doubtful.clear()
-            self._agent._storage.logs.assume_new(self._newest)
+            self._agent.storage.logs.assume_new(self._newest)
             self._attempt(self._newest)
         else:
             self._persist(lambda: self._look(list(self._doubtful)))
@@ -217,15 +238,15 @@ class Worker:
 
     def _look_at_all(self) -> None:
         agent = self._agent
-        agent._own_claim()  # this raises if the agent has lost its id
-        began_at = agent._clock.now()
+        agent.own_claim()  # this raises if the agent has lost its id
+        began_at = agent.storage.clock.now()
         self._has_news = False
         self._end_finished()
         if self._has_release:
             self._has_release = False
             self._pending = dict.fromkeys(self._pending)
         self._next_look = 0.0  # so that a look which fails is repeated
-        agent._releases.arm()
+        agent.releases.arm()
         if self._source is not None:
             settled_at = began_at - agent.expiry * 1000
             self._confirm(sum(published.began_at < settled_at for published in self._unconfirmed))
@@ -239,8 +260,8 @@ class Worker:
         """Find out what has become of some pending tasks. Return the monotonic time at which to look again."""
         agent = self._agent
         holders = {task_id: holder for task_id in task_ids if (holder := self._pending[task_id])}
-        states = agent._look(task_ids, holders) if task_ids else {}
-        now = agent._clock.now()
+        states = agent.look(task_ids, holders) if task_ids else {}
+        now = agent.storage.clock.now()
         seconds = agent.expiry
         for task_id, state in reversed(states.items()):
             self._doubtful.pop(task_id, None)
@@ -258,7 +279,7 @@ class Worker:
 
     def _is_own_leftover(self, task_id: str, state: TaskState) -> bool:
         """Whether a task has a claim of this process, but nobody here works on it."""
-        holdings = self._agent._holdings
+        holdings = self._agent.holdings
         return (
             state.holder is not None
             and state.holder.lease in holdings.leases
@@ -271,7 +292,7 @@ class Worker:
             return
         self._end_finished()  # or else the news of a lost result would end its task again
         task_ids = [published.task_id for published in list(self._unconfirmed)[:count]]
-        states = self._agent._look(task_ids, {})
+        states = self._agent.look(task_ids, {})
         for _ in task_ids:
             self._unconfirmed.popleft()
         for task_id, state in states.items():
@@ -295,7 +316,7 @@ class Worker:
         else:
             self._failed += 1
         if status is Status.FAILED:
-            argument = self._agent._storage.argument
+            argument = self._agent.storage.argument
             listing = "the agent's tasks()" if argument is None else argument.command("agents")
             self._warn("task %r was given up; %s lists its failures", task_id, listing)
         if self._watched is not None and self._watched[0] == task_id:
@@ -303,11 +324,11 @@ class Worker:
 
     def _set_horizon(self, at: int) -> None:
         # The clock of another process may lag behind this one's by the time between two heartbeats.
-        self._agent._holdings.horizons[self] = max(1, at - int(self._agent.expiry * 1000))
+        self._agent.holdings.horizons[self] = max(1, at - int(self._agent.expiry * 1000))
 
     def _withdraw_horizon(self) -> None:
         """Let a clean-up that follows this run remove its tasks."""
-        del self._agent._holdings.horizons[self]
+        del self._agent.holdings.horizons[self]
         with contextlib.suppress(LailaError):  # then the next heartbeat does it
             self._agent.heartbeat()
 
@@ -331,7 +352,7 @@ class Worker:
     def _attempt(self, task_id: str) -> None:
         agent = self._agent
         self._names_are_new = False
-        if self._persist(lambda: agent._tasks.looks_finished(task_id)):
+        if self._persist(lambda: agent.tasks.looks_finished(task_id)):
             self._end(task_id, Status.FINISHED)
         elif self._persist(partial(agent.claim_task, task_id)):
             self._work_on(task_id)
@@ -343,7 +364,7 @@ class Worker:
 
     def _work_on(self, task_id: str) -> None:
         try:
-            began_at = self._persist(self._agent._clock.now)
+            began_at = self._persist(self._agent.storage.clock.now)
             self._draw(f"running {task_id}")
             try:
                 result = self._call_function(task_id)
@@ -393,7 +414,7 @@ class Worker:
                 return True
 
     def _fail(self, task_id: str, error: Exception) -> None:
-        if not self._agent._closed:
+        if not self._agent.is_closed():
             self._clear_line()
             log.warning("task %r has failed", task_id, exc_info=error)
         self._release(task_id, error)
@@ -402,16 +423,16 @@ class Worker:
     def _release(self, task_id: str, error: BaseException | None) -> None:
         self._doubtful[task_id] = None
         with contextlib.suppress(LailaError):  # then the next heartbeat that succeeds releases it
-            self._agent._release_for_retry(task_id, error, self._retry_delay)
+            self._agent.release(task_id, error, self._retry_delay)
 
     # -- waiting -----------------------------------------------------------------------------------------
 
     def _idle(self) -> None:
         if self._expects_names():
-            self._agent._start_keeper()  # so that the first task need not wait for it
+            self._agent.start_keeper()  # so that the first task need not wait for it
         elif self._watched is None:
             task_id = self._random.choice(list(self._pending))
-            watch = Watch(partial(self._agent._storage.logs.next_change, task_id, patient=True))
+            watch = Watch(partial(self._agent.storage.logs.next_change, task_id, patient=True))
             watch.arm()
             watch.add(self._on_change)
             self._watched = task_id, watch
@@ -421,7 +442,7 @@ class Worker:
         elif not self._watched[1].start():
             self._unwatch()
             self._has_news = True
-        if self._pending and not self._agent._releases.start():
+        if self._pending and not self._agent.releases.start():
             self._has_release = True
         self._draw("waiting for other workers or a retry" if self._pending else "waiting for tasks", now=True)
         self._sleep(self._look_time() - time.monotonic())
@@ -471,7 +492,7 @@ class Worker:
 
         if isinstance(error, StorageError) and error.retryable and error.reason != "EACCES":
             # A full or read-only disk is a mistake in the settings at first, and later something to wait for.
-            return self._has_registered or (self._agent._storage.is_remote and is_transient(error))
+            return self._has_registered or (self._agent.storage.is_remote and is_transient(error))
         return is_transient(error)
 
     # -- stopping ----------------------------------------------------------------------------------------
@@ -479,7 +500,7 @@ class Worker:
     def _check_stop(self) -> None:
         if self._is_terminated:
             raise _Terminated
-        self._agent._require_open_agent()
+        self._agent.require_open()
 
     @contextlib.contextmanager
     def _handling_sigterm(self) -> Iterator[None]:

@@ -341,7 +341,7 @@ class S3Backend(Backend, BatchRemoving, DatedListing, Searchable, Served, Shared
         form = self._conditions([]).form
         self._require(bool(form), [])
         condition = {"IfMatch": form.format(_tag(head))}
-        # SeaweedFS 4.18 takes 25 s for the conditional deletion of an object from before the bucket's versioning.
+        # An object without a version id in a versioned bucket gets a tombstone, which every server handles well.
         if head.get("VersionId") != "null" and self._deletes_conditionally(form):
             return self._delete(self._locate(key), condition)
         return self._put(self._locate(key), [_TOMBSTONE], condition) is not None
