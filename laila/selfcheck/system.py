@@ -319,10 +319,9 @@ class LailaSystem(System):
         if name == "registrations" and (shared := topology.common_volume) is not None and shared.networked:
             return {"most": 4}  # every list reads all agents and results: 90 take half a minute on GlusterFS
         if name == "registrations":
-            return {
-                "most": 300,
-                "pause": 0.1,
-            }  # in a long trial, a list of thousands would exceed its timeout
+            # After each restart, a client verifies all agents and results again. In a pod on a busy machine, 500 took
+            # longer than a list may, and the check blamed the deployment.
+            return {"most": 60, "pause": 0.1}
         return {}
 
     def session(self, context: StepContext) -> SystemSession:
