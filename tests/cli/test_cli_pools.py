@@ -29,7 +29,7 @@ def test_commands_take_an_address_and_hide_its_password(
         assert site.renew("first", "second") == 0
         options = "--store", site.address, "--secret-file", site.secret("second"), "--json"
         with site.machine("operator", None):
-            for words in ("agents", "results", "results task", "agents --remove finished"):
+            for words in ("agents", "results", "results task", "agents --remove finished --older-than 0"):
                 assert command(*words.split(), *options) == 0
             assert command("results", "task", *options) == 1
             assert command("agents", "--store", f"postgres:/laila:{PASSWORD}@host") == 2

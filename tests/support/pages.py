@@ -27,7 +27,7 @@ MARKS = {  # a mark, what follows it, and the languages that may have it
     "load": (r" (node|topology|history)", ("toml", "yaml", "json")),
     "copy of": (r" (\S+, run by \S+)", ("python", "toml", "yaml")),
     "run by": (r" (\S+)", ("python", "sh", "yaml")),
-    "cannot run": (r": (\S+ \S+ .+)", PROGRAMS),
+    "cannot run": (r": (\S+ \S+ .+)", (*PROGRAMS, "json")),
     "no code": ("", ("text",)),
 }
 

@@ -49,7 +49,7 @@ def test_objects_from_before_the_versioning_are_listed_as_they_are_now() -> None
             if "lost" in listed["Key"]:
                 client.delete_object(Bucket=bucket, Key=listed["Key"])
         store.remove("plan")
-        assert worker.remove_tasks("finished") == ["task"]
+        assert worker.remove_tasks("finished", older_than=0) == ["task"]
         pool.delete("deleted")
         pool.put("replaced", record(b"newer"))
         backups.delete("old")
