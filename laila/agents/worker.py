@@ -24,10 +24,9 @@ import logging
 import os
 import random
 import signal
-import threading
 import time
 from collections import deque
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass
 from functools import partial
 from queue import Empty, SimpleQueue
@@ -35,6 +34,7 @@ from typing import Any, NamedTuple, TypeVar
 
 from laila.agents.leases import Holdings
 from laila.agents.records import Claim
+from laila.agents.sigterm import on_sigterm
 from laila.agents.storage import AgentStorage
 from laila.agents.tasks import Status, Tasks, TaskState
 from laila.agents.wakeups import NameSource, Watch
@@ -139,6 +139,7 @@ class Worker:
         self._next_look = 0.0
         self._has_news = False
         self._has_release = False
+        self._pid = os.getpid()
         self._is_terminated = False
         self._is_in_function = False
         self._has_registered = False
@@ -152,11 +153,13 @@ class Worker:
         """Return when all tasks have ended, or the agent is closed."""
         agent = self._agent
         try:
-            with self._handling_sigterm():
+            with on_sigterm(self._terminate):
                 self._persist(self._begin)
                 while self._step():
                     pass
                 self._withdraw_horizon()
+            if self._is_terminated:
+                raise _Terminated
         except Closed:
             if not agent.is_closed():
                 raise
@@ -369,8 +372,14 @@ class Worker:
             try:
                 result = self._call_function(task_id)
             except Exception as error:
+                if os.getpid() != self._pid:  # a child that the function has forked must not become a worker
+                    raise
+                if self._is_terminated:  # the function's own clean-up has replaced the SystemExit
+                    raise _Terminated from error
                 self._fail(task_id, error)
                 return
+            if os.getpid() != self._pid:
+                raise SystemExit
             is_published = self._publish(task_id, {} if result is None else result)
         except BaseException as error:
             if isinstance(error, KeyboardInterrupt):
@@ -502,31 +511,10 @@ class Worker:
             raise _Terminated
         self._agent.require_open()
 
-    @contextlib.contextmanager
-    def _handling_sigterm(self) -> Iterator[None]:
-        """Turn SIGTERM into SystemExit, unless the program has a handler of its own, or this is another thread."""
-        pid = os.getpid()
-
-        def terminate(*_: object) -> None:
-            signal.signal(signal.SIGTERM, signal.SIG_DFL)  # a second signal ends the process at once
-            if os.getpid() != pid:  # the function has forked
-                signal.raise_signal(signal.SIGTERM)
-            self._is_terminated = True
-            self.wake()
-            if self._is_in_function:  # a call on the storage is finished first, so that no result is lost
-                raise _Terminated
-
-        is_main_thread = threading.current_thread() is threading.main_thread()
-        if not is_main_thread or signal.getsignal(signal.SIGTERM) != signal.SIG_DFL:
-            yield
-            return
-        signal.signal(signal.SIGTERM, terminate)
-        try:
-            yield
-        finally:
-            if signal.getsignal(signal.SIGTERM) is terminate:
-                signal.signal(signal.SIGTERM, signal.SIG_DFL)
-        if self._is_terminated:
+    def _terminate(self) -> None:
+        self._is_terminated = True
+        self.wake()
+        if self._is_in_function:  # a call on the storage is finished first, so that no result is lost
             raise _Terminated
 
     # -- reporting ---------------------------------------------------------------------------------------

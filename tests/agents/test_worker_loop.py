@@ -411,9 +411,13 @@ from laila import DistributedAgent
 
 def work(task):
     if task == "long":
-        print("working", flush=True)
-        while True:
-            time.sleep(0.1)
+        try:
+            print("working", flush=True)
+            while True:
+                time.sleep(0.1)
+        finally:
+            if not sys.argv[2:]:
+                raise OSError("the function's clean-up fails")
 
 with DistributedAgent("worker", sys.argv[1], expiry=3600) as worker:
     if sys.argv[2:]:
@@ -434,6 +438,30 @@ def test_sigterm_frees_the_task(
         assert worker.wait(WAIT_TIMEOUT) == status
     long, _ = make("reader").tasks()
     assert (long["status"], len(long["failures"])) == ("open", failures)
+
+
+FORKING_WORKER = """
+import os, signal, sys, time
+from laila import DistributedAgent
+
+def work(task):
+    if not (child := os.fork()):
+        if task == "terminated":
+            time.sleep(3600)
+        return {"returns": {}}[task]
+    if task == "terminated":
+        os.kill(child, signal.SIGTERM)  # at once, while the child still returns from the fork
+    print(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]), flush=True)
+
+with DistributedAgent("worker", sys.argv[1], expiry=3600) as worker:
+    print(tuple(worker.run(work, ["terminated", "raises", "returns"])))
+"""
+
+
+def test_a_child_of_the_function_ends_and_never_becomes_a_worker(shared: Path) -> None:
+    with Forked([sys.executable, "-c", FORKING_WORKER, shared], stdout=subprocess.PIPE) as worker:
+        assert worker.wait(WAIT_TIMEOUT) == 0
+        assert worker.stdout.read().splitlines() == [b"-15", b"1", b"0", b"(3, 0, 0, 3)"]
 
 
 def test_a_terminal_shows_the_progress(shared: Path) -> None:
