@@ -105,6 +105,8 @@ class _Terminated(SystemExit):
 class _Published(NamedTuple):
     task_id: str
     began_at: int
+    published_at: float
+    """A monotonic time."""
 
 
 class Worker:
@@ -251,8 +253,8 @@ class Worker:
         self._next_look = 0.0  # so that a look which fails is repeated
         agent.releases.arm()
         if self._source is not None:
-            settled_at = began_at - agent.expiry * 1000
-            self._confirm(sum(published.began_at < settled_at for published in self._unconfirmed))
+            settled_at = time.monotonic() - agent.expiry
+            self._confirm(sum(published.published_at < settled_at for published in self._unconfirmed))
         self._open = []
         self._next_look = min(self._look(list(self._pending)), time.monotonic() + agent.expiry)
         self._looked_at = time.monotonic()
@@ -391,7 +393,7 @@ class Worker:
             raise
         if is_published:
             self._published += 1
-            self._unconfirmed.append(_Published(task_id, began_at))
+            self._unconfirmed.append(_Published(task_id, began_at, time.monotonic()))
             self._end(task_id, Status.FINISHED)
 
     def _call_function(self, task_id: str) -> Mapping[str, Any] | None:

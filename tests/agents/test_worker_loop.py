@@ -300,6 +300,30 @@ def test_a_worker_repeats_a_lost_result_and_publishes_after_a_lost_claim(
     assert task_statuses(worker) == {"first": "finished", "second": "finished"}
 
 
+@pytest.mark.parametrize("storage", ["memory"], indirect=True)
+def test_an_endless_worker_does_not_confirm_the_result_of_a_long_task_at_once(
+    agent_in: Make, storage: Pool, sleepers: set[object]
+) -> None:
+    def work(task: str) -> None:
+        calls.append(task)
+        if calls == ["long"]:
+            clock.advance(2 * worker.expiry)
+        elif calls == ["long", "flaky"]:
+            raise OSError("the worker looks at its tasks before the retry")
+
+    calls: list[str] = []
+    clock = ManualClock()
+    worker = agent_in("worker", clock=clock)
+    queue = SimpleQueue[str]()
+    queue.put("long")
+    queue.put("flaky")
+    future = running(worker, work, iter(queue.get, ""), retry_delay=0)
+    wait_until(lambda: len(calls) == 3 and sleepers)
+    storage.table.delete("tasks/long", ANY_VERSION)
+    queue.put("")
+    assert future.result(WAIT_TIMEOUT) == (2, 0, 0, 3)
+
+
 def test_an_endless_iterator_is_read_only_so_far_ahead(make: Make, monkeypatch: pytest.MonkeyPatch) -> None:
     def work(task: str) -> None:
         calls.append(task)
