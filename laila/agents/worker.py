@@ -39,7 +39,7 @@ from laila.agents.storage import AgentStorage
 from laila.agents.tasks import Status, Tasks, TaskState
 from laila.agents.wakeups import NameSource, Watch
 from laila.errors import BadName, BadValue, Closed, LailaError, LockLost, StorageError
-from laila.system.display.progress import TerminalLine, on_terminal
+from laila.system.display.progress import TerminalLine, is_turned_off, on_terminal
 from laila.system.name_rules import check_name
 from laila.system.servers.interrupts import clean_up
 
@@ -148,7 +148,7 @@ class Worker:
         self._finished = 0
         self._failed = 0
         self._published = 0
-        self._line = TerminalLine() if on_terminal() else None
+        self._line = TerminalLine() if on_terminal() and not is_turned_off() else None
         self._drawn_at = 0.0
 
     def run(self) -> RunSummary:

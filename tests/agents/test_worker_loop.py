@@ -488,19 +488,24 @@ def test_a_child_of_the_function_ends_and_never_becomes_a_worker(shared: Path) -
         assert worker.stdout.read().splitlines() == [b"-15", b"1", b"0", b"(3, 0, 0, 3)"]
 
 
-def test_a_terminal_shows_the_progress(shared: Path) -> None:
+@pytest.mark.parametrize("setting", ["1", "0"])
+def test_a_terminal_shows_the_progress_and_may_go_away(shared: Path, setting: str) -> None:
     terminal, device = pty.openpty()
-    environ = os.environ | {"TERM": "xterm", "COLUMNS": "120"}
+    environ = os.environ | {"TERM": "xterm", "COLUMNS": "120", "LAILA_PROGRESS": setting}
     command = [sys.executable, "-c", WORKER, shared]
     with subprocess.Popen(command, stdout=device, stderr=device, env=environ) as worker:
         os.close(device)
         shown = b""
-        while b"working" not in shown:
+        while b"working\r\n" not in shown:
             shown += os.read(terminal, 4096)
+        os.close(terminal)
         worker.terminate()
-    os.close(terminal)
-    assert b"50%" in shown
-    assert b"1 finished, 0 failed, 1 to go; running long" in shown
+    assert worker.returncode == 143
+    if setting == "0":
+        assert shown == b"working\r\n"
+    else:
+        assert b"50%" in shown
+        assert b"1 finished, 0 failed, 1 to go; running long" in shown
 
 
 @pytest.mark.parametrize("storage", ["volume"], indirect=True)

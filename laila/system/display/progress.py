@@ -58,6 +58,11 @@ def on_terminal() -> bool:
         return False
 
 
+def is_turned_off() -> bool:
+    """Whether the user wants no progress from the library."""
+    return os.environ.get("LAILA_PROGRESS") == "0"
+
+
 def in_notebook() -> bool:
     """Whether this process is the kernel of a notebook."""
     ipython = sys.modules.get("IPython")
@@ -90,28 +95,30 @@ class TerminalLine:
         from rich.table import Table
         from rich.text import Text
 
-        if _in_background():
+        if not _has_line():
             return
         bar = () if share is None else (ProgressBar(1.0, share, _BAR_WIDTH), f"{share:4.0%}")
         row = Table.grid(padding=(0, 2))
         row.add_row(Text(label, no_wrap=True), *bar, Text(text, no_wrap=True))
         self._live.update(row)
-        if not self._live.is_started:
-            self._live.start()
-            self._live.console.show_cursor()  # otherwise a program that is killed would leave it hidden
-        self._live.refresh()
+        with contextlib.suppress(OSError, ValueError):  # a terminal that is gone must not end the program
+            if not self._live.is_started:
+                self._live.start()
+                self._live.console.show_cursor()  # otherwise a program that is killed would leave it hidden
+            self._live.refresh()
 
     def clear(self) -> None:
-        self._live.console.quiet = _in_background()
-        self._live.stop()
+        self._live.console.quiet = not _has_line()
+        with contextlib.suppress(OSError, ValueError):
+            self._live.stop()
 
 
-def _in_background() -> bool:
-    """Whether the terminal's line belongs to the shell's prompt or to another program."""
+def _has_line() -> bool:
+    """Whether the terminal is still there, and its line is not that of the shell's prompt or another program."""
     try:
-        return os.tcgetpgrp(sys.stderr.fileno()) != os.getpgrp()
+        return on_terminal() and os.tcgetpgrp(sys.stderr.fileno()) == os.getpgrp()
     except OSError:  # it is not the controlling terminal of this process
-        return False
+        return True
 
 
 class _NotebookLine:
@@ -155,7 +162,7 @@ class _Display:
 
     def show(self, call: Call) -> None:
         """Add or update the transfer of this call, if it has one, and draw the line if that is due."""
-        if not _in_main_thread() or os.environ.get("LAILA_PROGRESS") == "0" or not self._count(call):
+        if not _in_main_thread() or is_turned_off() or not self._count(call):
             return
         now = time.monotonic()
         if self._line is None:
