@@ -143,7 +143,7 @@ class Worker:
         self._has_release = False
         self._pid = os.getpid()
         self._is_terminated = False
-        self._is_in_function = False
+        self._is_interruptible = False
         self._has_registered = False
         self._finished = 0
         self._failed = 0
@@ -195,15 +195,15 @@ class Worker:
         """Do the next thing, and return whether there is more to do."""
         self._check_stop()
         if time.monotonic() >= self._look_time():
-            self._persist(self._look_at_all)
+            self._read(self._look_at_all)
         elif self._open:
             self._attempt_next()
         elif self._take_names() or (self._doubtful and not self._expects_names()):
             self._resolve_doubts()
         elif self._pending or (self._source is not None and not self._source.is_exhausted):
-            self._persist(self._idle)
+            self._read(self._idle)
         else:
-            self._persist(partial(self._confirm, len(self._unconfirmed)))
+            self._read(partial(self._confirm, len(self._unconfirmed)))
             return bool(self._pending)
         return True
 
@@ -230,7 +230,7 @@ class Worker:
             self._agent.storage.logs.assume_new(self._newest)
             self._attempt(self._newest)
         else:
-            self._persist(lambda: self._look(list(self._doubtful)))
+            self._read(lambda: self._look(list(self._doubtful)))
 
     def _expects_names(self) -> bool:
         return self._source is not None and not self._source.is_exhausted and len(self._pending) < MAX_PENDING
@@ -372,7 +372,7 @@ class Worker:
             began_at = self._persist(self._agent.storage.clock.now)
             self._draw(f"running {task_id}")
             try:
-                result = self._call_function(task_id)
+                result = self._interruptibly(partial(self._function, task_id))
             except Exception as error:
                 if os.getpid() != self._pid:  # a child that the function has forked must not become a worker
                     raise
@@ -395,15 +395,6 @@ class Worker:
             self._published += 1
             self._unconfirmed.append(_Published(task_id, began_at, time.monotonic()))
             self._end(task_id, Status.FINISHED)
-
-    def _call_function(self, task_id: str) -> Mapping[str, Any] | None:
-        try:
-            self._is_in_function = True
-            if self._is_terminated:
-                raise _Terminated
-            return self._function(task_id)
-        finally:
-            self._is_in_function = False
 
     def _publish(self, task_id: str, result: Mapping[str, Any]) -> bool:
         """Publish a result, however long that takes. Return False if it is invalid, or the task has another owner."""
@@ -475,6 +466,10 @@ class Worker:
         with contextlib.suppress(Empty):
             self._wakeups.get(timeout=max(0.0, seconds))
 
+    def _read(self, call: Callable[[], object]) -> None:
+        """Like `_persist`, for a call that holds no task. SIGTERM then need not wait for a server that is down."""
+        self._interruptibly(partial(self._persist, call))
+
     def _persist(self, call: Callable[[], T]) -> T:
         """Repeat a call until the storage serves it. Raises Closed, SystemExit, and errors that waiting cannot end."""
         pause = _FIRST_PAUSE
@@ -513,10 +508,20 @@ class Worker:
             raise _Terminated
         self._agent.require_open()
 
+    def _interruptibly(self, call: Callable[[], T]) -> T:
+        """Make a call that SIGTERM ends at once."""
+        try:
+            self._is_interruptible = True
+            if self._is_terminated:
+                raise _Terminated
+            return call()
+        finally:
+            self._is_interruptible = False
+
     def _terminate(self) -> None:
         self._is_terminated = True
         self.wake()
-        if self._is_in_function:  # a call on the storage is finished first, so that no result is lost
+        if self._is_interruptible:  # a claim or a result is written first, so that no work is lost
             raise _Terminated
 
     # -- reporting ---------------------------------------------------------------------------------------

@@ -464,6 +464,29 @@ def test_sigterm_frees_the_task(
     assert (long["status"], len(long["failures"])) == ("open", failures)
 
 
+WORKER_WITHOUT_ANSWER = """
+import sys, time
+from laila import DistributedAgent
+from laila.agents.task_logs import VolumeTaskLogs
+
+def survey(*_):
+    print("asking", flush=True)
+    while True:
+        time.sleep(0.1)
+
+VolumeTaskLogs.survey = survey
+with DistributedAgent("worker", sys.argv[1]) as worker:
+    worker.run(print, ["task"])
+"""
+
+
+def test_sigterm_does_not_wait_for_a_look_at_the_tasks(shared: Path) -> None:
+    with Forked([sys.executable, "-c", WORKER_WITHOUT_ANSWER, shared], stdout=subprocess.PIPE) as worker:
+        assert worker.stdout.readline() == b"asking\n"
+        worker.send_signal(signal.SIGTERM)
+        assert worker.wait(WAIT_TIMEOUT) == 143
+
+
 FORKING_WORKER = """
 import os, signal, sys, time
 from laila import DistributedAgent
