@@ -44,6 +44,8 @@ from laila.system.identity import node_id
 
 Record = TypeVar("Record")
 _MAX_CACHED_FILES = 20_000
+MAX_CACHED_TEXT = 16 << 20
+"""Characters in all cached files together. A program that runs for months fills the cache with results."""
 _MAX_CACHED_SIZE = 16 << 10
 _KEY_FIELD = b'"public_key": "'
 _CERTIFICATE_FIELD = b'"voucher": "'
@@ -105,6 +107,7 @@ class Signatures:
     def __init__(self, trust: TrustSet) -> None:
         self._trust = trust
         self._known: dict[bytes, SignedFile] = {}
+        self._known_text = 0
         self._spot_checked: set[bytes] = set()
 
     @property
@@ -138,13 +141,19 @@ class Signatures:
         signed = self._known.get(digest) or _verify(InputBuffer(data, location))
         if (reason := self._trust_reason(signed)) != signed.trust_reason:
             signed = replace(signed, trust_reason=reason)
-        if len(self._known) >= _MAX_CACHED_FILES:
-            self._known.clear()
         if len(data) <= _MAX_CACHED_SIZE:
-            self._known[digest] = signed
+            self._remember(digest, signed)
         if not untrusted_ok:
             self.require_trust(signed, location)
         return signed
+
+    def _remember(self, digest: bytes, signed: SignedFile) -> None:
+        if len(self._known) >= _MAX_CACHED_FILES or self._known_text >= MAX_CACHED_TEXT:
+            self._known.clear()
+            self._known_text = 0
+        if digest not in self._known:
+            self._known_text += sum(len(item.text) for item in signed.texts)
+        self._known[digest] = signed
 
     def intact(self, data: bytes) -> SignedFile | None:
         """Verify a file, whoever has signed it. Return None if it is damaged or unsigned."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import gc
 import itertools
 import os
 import pty
@@ -20,7 +21,7 @@ from typing import Any
 import pytest
 
 from laila import DistributedAgent
-from laila.agents import RunSummary
+from laila.agents import RunSummary, signatures
 from laila.agents import worker as worker_module
 from laila.agents.task_logs import VolumeTaskLogs
 from laila.errors import BadName, BadValue, Denied, StorageError
@@ -337,6 +338,19 @@ def test_an_endless_iterator_is_read_only_so_far_ahead(make: Make, monkeypatch: 
     worker = make("worker", max_attempts=1)
     summary = worker.run(work, map(str, yielded))
     assert (summary.finished, summary.failed) == (29, 0)
+
+
+def test_an_agent_keeps_only_so_much_of_the_results_that_it_has_read(
+    make: Make, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(signatures, "MAX_CACHED_TEXT", 20_000)
+    worker = make("worker")
+    tasks = [f"task-{number}" for number in range(8)]
+    filler = "kept" * 2500
+    worker.run(lambda task: {"text": filler}, tasks)
+    assert all(map(worker.get_result, tasks))
+    files = [kept for kept in gc.get_objects() if type(kept) is signatures.SignedFile]
+    assert sum(filler in item.text for file in files for item in file.texts) <= 3
 
 
 def test_a_worker_retries_while_its_iterator_blocks(make: Make, caplog: pytest.LogCaptureFixture) -> None:
