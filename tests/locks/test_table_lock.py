@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import signal
+import threading
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -293,6 +294,29 @@ def test_nodes_whose_pools_differ_are_refused(tmp_path: Path, monkeypatch: pytes
             pytest.raises(LockRefused, match="not the same"),
         ):
             service.lock("a").acquire(0)
+
+
+def test_a_call_goes_to_the_next_node_if_the_first_answers_only_pings(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The node that gets the first write hangs in it, as on a stalled disk."""
+
+    def hang_in_first_table(table: PoolTable, *arguments: Any, **options: Any) -> str | None:
+        if hung.setdefault("table", table) is table:
+            disk_works.wait()
+        return put(table, *arguments, **options)
+
+    put = PoolTable.put
+    hung: dict[str, PoolTable] = {}
+    disk_works = threading.Event()
+    pools = [FilesystemPool(tmp_path / "pool") for _ in range(2)]
+    pools[0].table.info()
+    with serving(*pools) as (address, _), connect(address, secret=NODES_SECRET, timeout=SOON) as service:
+        monkeypatch.setattr(PoolTable, "put", hang_in_first_table)
+        try:
+            service.lock("a").acquire(SOON).release()
+        finally:
+            disk_works.set()
 
 
 def test_a_pool_in_memory_is_refused_even_while_the_other_nodes_are_down() -> None:

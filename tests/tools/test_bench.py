@@ -215,7 +215,9 @@ def test_every_bar_is_measured_in_every_repetition_and_the_builds_take_turns(
     run(replace(group, do=do), replace(plan(tmp_path), repetitions=5), results, lambda line: None, older)
     # The container needs an image, and some workloads of the replicas run once.
     once = {work for batch in replica_group.ONCE for work in batch}
-    exempt = {"commands": {"image"}, "replicas": once, "servers": set(server_group.ONCE)}.get(group.name, set())
+    exempt = {"commands": {"image"}, "replicas": once, "servers": set(server_group.ONCE)}.get(
+        group.name, set()
+    )
     for work in {bar.metric.partition(".")[0] for bar in group.bars if bar.contender == "laila"} - exempt:
         assert len(results.ratios("laila", work, older_build.NAME)) == 5, work
         assert [old for works, old in done if work in works][:4] == [False, True, True, False], work
