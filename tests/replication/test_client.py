@@ -22,7 +22,10 @@ class Leader(programs.SimulatedTransport):
     """Has a value on a quorum after `seconds` by its own clock."""
 
     def __init__(self, seconds: float) -> None:
-        self.store, self.now, self._seconds = "", 0.0, seconds
+        self.listed = ["laila://n1:7400/store"]
+        self.store = ""
+        self.now = 0.0
+        self._seconds = seconds
 
     def to_leader(self, request: protocol.Request, deadline: float) -> Any:
         if isinstance(request, protocol.Spread):
