@@ -181,10 +181,11 @@ def test_one_scheduler_runs_although_it_is_cut_off_and_its_successor_is_killed(o
     operator.run(f"docker network connect {operator.name}_peers {first} && docker kill {second}")
     wait_until(lambda: ticks()[-1][1] == first, "a tick of the restarted copy")
 
-    assert ticks() == sorted(ticks()), "a copy ticked after its successor had started"
+    seen = ticks()  # once, because the active copy goes on ticking
+    assert seen == sorted(seen), "a copy ticked after its successor had started"
     stopped = min(moment for moment, copy, text in log() if copy == first and "was stopped" in text)
     assert stopped < min(moment for moment, copy, text in log() if copy == second and text.startswith("tick"))
-    assert f"with token {ticks()[-1][0]}" in operator.follow("Run a scheduler with a standby", 1)
+    assert f"with token {seen[-1][0]}" in operator.follow("Run a scheduler with a standby", 1)
 
 
 @pytest.mark.thorough(but=["replicated"])
