@@ -97,9 +97,22 @@ LOWEST_RELEASES = {
 _ALSO_IMPORTED = {"polars": ("pyarrow",)}
 _SERVED_BY = {"builtins": "collections", "jaxlib": "jax"}
 
+_GATHER = (
+    "store {}the result of torch.distributed.checkpoint.state_dict.get_state_dict(model, optimizer, "
+    "options=StateDictOptions(full_state_dict=True)); every rank must make that call, and one stores the result"
+)
 _ADVICE = {
+    ("torch", "DTensor"): _GATHER.format("its full_tensor(), or "),
+    ("torch", "ShardedTensor"): _GATHER.format(""),
+    ("torch", "AsyncCollectiveTensor"): "store its wait()",
     ("torch", "Module"): "store its state_dict()",
     ("torch", "Optimizer"): "store its state_dict()",
+    ("torch", "LRScheduler"): "store its state_dict()",
+    ("torch", "GradScaler"): "store its state_dict()",
+    ("torch", "Generator"): "store its get_state()",
+    ("random", "Random"): "store its getstate()",
+    ("numpy", "Generator"): "store its bit_generator.state",
+    ("numpy", "RandomState"): "store its get_state()",
     ("polars", "LazyFrame"): "store its collect()",
     ("xarray", "DataTree"): "store its to_dict()",
     ("pandas", "SparseArray"): "store its to_dense()",
@@ -190,9 +203,9 @@ def named(name: Any) -> Adapter:
 
 
 def advice_for(kind: type) -> str:
-    """The beginning of the advice for a type without a codec; empty for most types."""
+    """Return what to store in place of a type without a codec; empty for most types."""
     candidates = (_ADVICE.get((_package_of(base), base.__name__)) for base in kind.__mro__)
-    return next((f"{advice}, or " for advice in candidates if advice), "")
+    return next(filter(None, candidates), "")
 
 
 def refusal(value: Any, why: str) -> UnsupportedType:

@@ -152,13 +152,13 @@ def _unsupported(kind: type) -> UnsupportedType:
     # Futures and entries say how to get their value.
     if kind.__module__.startswith("laila.") and (instead := getattr(kind, "_value_hint", "")):
         return UnsupportedType(f"is a laila {name}, not a value: {instead}", path="", type_name=name)
-    if issubclass(kind, enum.Enum) or "__dataclass_fields__" in vars(kind):
-        remedy = f"laila.register({name})"
+    if advice := adapter.advice_for(kind):
+        remedy = advice
+    elif issubclass(kind, enum.Enum) or "__dataclass_fields__" in vars(kind):
+        remedy = f"call laila.register({name})"
     else:
-        remedy = f"laila.register({name}, encode=..., decode=...)"
-    return UnsupportedType(
-        f"is a {name}, which has no codec: {adapter.advice_for(kind)}call {remedy}", path="", type_name=name
-    )
+        remedy = f"call laila.register({name}, encode=..., decode=...)"
+    return UnsupportedType(f"is a {name}, which has no codec: {remedy}", path="", type_name=name)
 
 
 def _scalar(code: int, pack: Pack) -> Handler:

@@ -14,8 +14,11 @@ import gc
 import importlib
 import io
 import os
+import random
+import re
 import subprocess
 import sys
+import textwrap
 import warnings
 from collections import OrderedDict
 from collections.abc import Callable
@@ -268,6 +271,47 @@ def test_what_torch_cannot_give_is_refused_with_advice(torch: Any) -> None:
     refused(torch.nn.parameter.UninitializedParameter(), "laila.register")
     with pytest.raises(LimitExceeded, match="split it into several entries"):
         encode(torch.ones(1).expand(2**40))
+
+
+def test_the_advice_for_the_parts_of_a_training_run_can_be_followed(torch: Any) -> None:
+    optimizer = torch.optim.SGD([torch.ones(1)])
+    for part, advice in [
+        (torch.optim.lr_scheduler.StepLR(optimizer, 1), "state_dict()"),
+        (torch.amp.GradScaler("cpu"), "state_dict()"),
+        (torch.Generator(), "get_state()"),
+        (
+            random.Random(),  # noqa: S311
+            "getstate()",
+        ),
+        (np.random.default_rng(), "bit_generator.state"),
+        (np.random.RandomState(), "get_state()"),
+    ]:
+        refused(part, f"store its {re.escape(advice)}$")
+        decode(encode(eval(f"part.{advice}")))  # noqa: S307
+
+
+@pytest.mark.real
+def test_the_advice_for_a_sharded_model_can_be_followed(torch: Any) -> None:
+    program = """
+        import pytest, torch, laila
+        from torch.distributed.checkpoint.state_dict import StateDictOptions, get_state_dict
+        from torch.distributed.tensor.parallel import ColwiseParallel, parallelize_module
+
+        torch.distributed.init_process_group("gloo", store=torch.distributed.HashStore(), rank=0, world_size=1)
+        mesh = torch.distributed.device_mesh.init_device_mesh("cpu", (1,))
+        model = parallelize_module(torch.nn.Linear(4, 4), mesh, ColwiseParallel())
+        optimizer = torch.optim.AdamW(model.parameters())
+        with pytest.raises(laila.errors.UnsupportedType, match="DTensor.*full_tensor.*get_state_dict") as caught:
+            laila.constant(model.state_dict())
+        assert "register" not in str(caught.value)
+
+        state = get_state_dict(model, optimizer, options=StateDictOptions(full_state_dict=True))
+        weights, _ = laila.constant(state).data
+        assert torch.equal(weights["weight"], laila.constant(model.weight.full_tensor()).data)
+        torch.distributed.destroy_process_group()
+    """
+    environment = {"GLOO_SOCKET_IFNAME": "lo", **os.environ} if sys.platform == "linux" else None
+    subprocess.run([sys.executable, "-c", textwrap.dedent(program)], check=True, timeout=300, env=environment)
 
 
 def test_tensors_are_embeddings(torch: Any) -> None:
