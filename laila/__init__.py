@@ -201,8 +201,6 @@ sys.modules[__name__].__class__ = _Laila
 
 if not hasattr(os, "uname"):
     raise ImportError("laila needs Linux or macOS; on Windows, install it in WSL 2")
-if os.uname().sysname == "Darwin":
-    import_module(".system.macos", __name__).raise_file_limit()
 sys.meta_path.append(_PublicModules)
 
 # No other distribution has this file. Its package has the same import name, and pip lets both write to one directory.

@@ -18,7 +18,7 @@ from typing import NoReturn
 from laila.cli.command import Command, Parser, UsageError, command
 from laila.cli.output import print_result
 from laila.errors import BadConfig, LailaError, WeakSecret
-from laila.system import startup
+from laila.system import macos, startup
 
 EPILOG = """\
 examples:
@@ -64,6 +64,8 @@ COMMANDS = {
 def program() -> NoReturn:
     """Run the command line of this process, and exit."""
     startup.begin()
+    if macos.IS_MACOS:
+        macos.raise_file_limit()
     code = main()
     startup.end()
     sys.exit(code)

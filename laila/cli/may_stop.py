@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import argparse
 import math
-import random
 import sys
 import time
 from typing import Any
@@ -13,6 +12,7 @@ from laila.cli.command import command, option, timeout_option
 from laila.cli.output import print_result
 from laila.cli.status import ADDRESS_HELP, STATUS_OPTION, HttpResponse, request
 from laila.errors import BadConfig, DeadlineExceeded, ProtocolError, Unreachable
+from laila.system.jitter import jitter
 from laila.system.keyring import command_keyring
 
 HOOK_TIMEOUTS = {"no-spare": 0.0, "shutdown": 4.0, "not-running": 0.0, "no-quorum": 10.0, "no-answer": 60.0}
@@ -70,7 +70,7 @@ def _wait(arguments: argparse.Namespace, method: str) -> dict[str, Any]:
         if changed and not arguments.json:
             print(f"waiting: {answer['reason']}", file=sys.stderr, flush=True)
         # Nodes that ask at the same moment refuse each other, so they must not stay in step.
-        time.sleep(random.SystemRandom().uniform(0.3, 1.5))
+        time.sleep(jitter.uniform(0.3, 1.5))
 
 
 def _ask(arguments: argparse.Namespace, method: str) -> dict[str, Any]:

@@ -12,7 +12,6 @@ import contextlib
 import email.utils
 import json
 import os
-import random
 import re
 import time
 from collections.abc import Callable, Iterator, Mapping
@@ -27,6 +26,7 @@ from laila.locks.lock_server import first_cause
 from laila.system.clock import boot_time
 from laila.system.files.home import expanded
 from laila.system.host_port import format_address
+from laila.system.jitter import jitter
 from laila.system.servers.server_address import ServerAddress, client_library, one_line
 
 Object = dict[str, Any]
@@ -280,4 +280,4 @@ def _is_namespace(details: Mapping[str, Any]) -> bool:
 def _pause(error: Any) -> float:
     """Return the seconds to wait for a busy server: its Retry-After, else 0.1 to 0.3."""
     message = str((error.headers or {}).get("Retry-After", ""))
-    return float(message) if message.isdecimal() and 0 < int(message) < 60 else random.uniform(0.1, 0.3)  # noqa: S311
+    return float(message) if message.isdecimal() and 0 < int(message) < 60 else jitter.uniform(0.1, 0.3)

@@ -21,7 +21,6 @@ not allowed, the object is read every FALLBACK_POLL_INTERVAL seconds; and every 
 from __future__ import annotations
 
 import contextlib
-import random
 import threading
 import time
 from collections.abc import Callable
@@ -39,6 +38,7 @@ from laila.locks.kubernetes_queue import (
     version_of,
 )
 from laila.system.clock import boot_time
+from laila.system.jitter import jitter
 
 WATCH_SECONDS = 20
 """The duration of one watch. The thread ends after a watch when no waiter is left."""
@@ -123,7 +123,7 @@ class LeaseCache:
                 elif boot_time() >= until:
                     raise self._gateway.failed(f"other clients keep changing the Lease {self.name}")
                 else:
-                    time.sleep(random.uniform(0, backoff))  # noqa: S311  # jitter, so that competitors take turns
+                    time.sleep(jitter.uniform(0, backoff))  # jitter, so that competitors take turns
                     backoff = min(backoff * 2, INITIAL_BACKOFF * 16)
                 self.refresh(max(until - boot_time(), 0.01))
                 current = True

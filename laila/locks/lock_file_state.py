@@ -45,7 +45,7 @@ from laila.system.files.bounded_calls import BoundedCalls
 from laila.system.files.durable_files import fdatasync, try_flock
 from laila.system.files.revalidation import MISSING, SMB, listed_inode, revalidate
 from laila.system.green_threads import threads_are_green
-from laila.system.mutex import allow_interrupt
+from laila.system.mutex import interrupt_ends_waits
 
 _LOCKS = Path("/proc/locks")
 
@@ -198,6 +198,7 @@ class LockFileState:
         self._gate.enter()
         try:
             directly = self._gate.show() and deadline.unbounded and not self._directory.networked
+            directly = directly and interrupt_ends_waits()
             with contextlib.nullcontext() if shared else self._heartbeat:
                 file = self.block(shared) if directly else self._wait(deadline, shared)
         finally:
@@ -255,7 +256,6 @@ class LockFileState:
         if file.record_lock is not None:
             file.close()
             return self._poll(shared)
-        allow_interrupt()
         try:
             flock(file.fd, LOCK_SH if shared else LOCK_EX)
         except OSError as error:

@@ -66,7 +66,7 @@ from laila.version import VERSION
 if TYPE_CHECKING:
     from laila.system.spool import Spool
 
-_NO_FILES = "this process is near its limit of open files; raise its hard limit (ulimit -Hn, LimitNOFILE)"
+_NO_FILES = "this process is near its limit of open files; raise it (ulimit -n, LimitNOFILE)"
 _INTERNAL_BUDGET = 32 << 20
 _MIN_READ_AHEAD = 16 << 20
 DRAIN_TIMEOUT = 5.0

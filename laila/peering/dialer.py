@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import random
 import socket
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -20,6 +19,7 @@ from laila.peering.transport.multiplexer import LinkState
 from laila.peering.transport.reactor import Reactor
 from laila.peering.transport.tcp import ContextCache, is_literal, resolve, start_connect
 from laila.system.host_port import format_address
+from laila.system.jitter import jitter
 
 _STABLE_AFTER = 5.0
 """Seconds after which a link counts as stable; when it is lost, the pauses start again from the shortest."""
@@ -167,7 +167,7 @@ class Dialer:
 
     def _resolved(self, addresses: list[tuple[socket.AddressFamily, tuple[object, ...]]]) -> None:
         if isinstance(self.last_error, SelfPeer):  # the name may have the addresses of other nodes too
-            random.shuffle(addresses)
+            jitter.shuffle(addresses)
         self._addresses = addresses
         self._next_address(Unreachable(f"{self.address} has no address"))
 
@@ -211,7 +211,7 @@ class Dialer:
             return
         if dropped and self._first is not None:
             self._drops += 1
-            pause = random.uniform(0.05, 0.1) * 2 ** min(self._drops, MAX_DOUBLINGS)  # noqa: S311  jitter
+            pause = jitter.uniform(0.05, 0.1) * 2 ** min(self._drops, MAX_DOUBLINGS)
             if time.monotonic() + pause < self._until:
                 self.last_error = error
                 self._attempt_later(pause)
@@ -241,7 +241,7 @@ class Dialer:
             self._communication.events.emit(
                 "dial_failed", address=self.address, kind=type(error).__name__, error=error.message
             )
-        pause = self._backoff * random.uniform(0.5, 1.5)  # noqa: S311  # jitter, not a secret
+        pause = self._backoff * jitter.uniform(0.5, 1.5)
         self._attempt_later(pause)
         longest = self._communication.limits.reconnect_max
         self._backoff = min(

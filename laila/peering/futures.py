@@ -24,7 +24,7 @@ from laila.system.display.formatting import plain
 from laila.system.display.progress import Transfer
 from laila.system.display.prompt import Facts
 from laila.system.forks import unlocked_in_child
-from laila.system.mutex import allow_interrupt, new_mutex
+from laila.system.mutex import new_mutex
 from laila.system.servers.interrupts import note_interrupt
 
 
@@ -192,9 +192,10 @@ class Future(Waitable):
             if self._event is None:
                 self._event = threading.Event()
         if not self.done:
-            if deadline is None:
-                allow_interrupt()
-            self._event.wait(None if deadline is None else max(0.0, deadline - time.monotonic()))
+            # Never without a timeout: Ctrl-C may not end such a wait; see `interrupt_ends_waits`.
+            self._event.wait(
+                threading.TIMEOUT_MAX if deadline is None else max(0.0, deadline - time.monotonic())
+            )
 
     def add_done_callback(self, callback: Callable[[Future], object]) -> None:
         """Call `callback(future)` when the call finishes, or immediately if it already has.

@@ -20,7 +20,6 @@ from __future__ import annotations
 
 import contextlib
 import math
-import random
 import threading
 import time
 from collections import OrderedDict, deque
@@ -46,6 +45,7 @@ from laila.pools.lock_queue import (
 )
 from laila.system import forks
 from laila.system.clock import boot_time
+from laila.system.jitter import jitter
 from laila.system.timers import call_later
 
 MAX_WAIT = 15.0
@@ -68,7 +68,6 @@ _SLOW_READING = 0.25
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(LockQueue).decode
-_random = random.SystemRandom()
 
 
 class _QueueStorage(Protocol):
@@ -326,7 +325,7 @@ class LockQueues:
                 lock.own_ids = lock.own_ids.union(call.id for call in calls)
                 return now
             if conflicts >= 2:
-                time.sleep(_random.uniform(0, min((boot_time() - now.local) * conflicts, _PAUSE)))
+                time.sleep(jitter.uniform(0, min((boot_time() - now.local) * conflicts, _PAUSE)))
             self._read(lock)
             was_read = True
         raise Busy(f"others keep changing {lock.key} in {self._table.location}; try again")

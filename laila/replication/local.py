@@ -13,7 +13,6 @@ from __future__ import annotations
 import contextlib
 import math
 import os
-import random
 import threading
 import time
 import warnings
@@ -49,10 +48,10 @@ from laila.replication.storage import former_members
 from laila.replication.storage.directory import Directory
 from laila.system.files import mounts
 from laila.system.files.durable_files import reported
+from laila.system.jitter import jitter
 
 _TOKEN = 8
 """A lock file has two tokens of this size: the owner of the last turn, and one that changes with the rows."""
-_random = random.SystemRandom()
 _transports: weakref.WeakSet[LocalTransport] = weakref.WeakSet()
 _forking: list[LocalTransport] = []
 
@@ -68,7 +67,7 @@ class _Host:
         self.place = os.path.realpath(root)
         self.now = time.monotonic
         self.wall = time.time
-        self.randint = _random.randint
+        self.randint = jitter.randint
 
     def send(self, address: str, request: Request, done: Reply) -> None:
         queue = self._transport.queue
@@ -230,7 +229,7 @@ class LocalTransport:
                 raise QuorumLost(
                     f"another process has been using the replicas for {self._timeout:g} s; is it paused?"
                 )
-            time.sleep(_random.uniform(0, timeouts.TICK / 25))
+            time.sleep(jitter.uniform(0, timeouts.TICK / 25))
         locked = self._locked()
         failed = any(replica.member is None and replica.may_retry() for replica in locked.values())
         if failed or not self._is_last_owner():

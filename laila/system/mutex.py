@@ -8,11 +8,20 @@ from __future__ import annotations
 
 import _thread
 import contextlib
+import functools
+import os
 import signal
+import struct
 import sys
 import threading
+from typing import Any
 
 from laila.system.green_threads import threads_are_green
+from laila.system.macos import IS_MACOS
+
+_SIGACTION = struct.Struct("136x i 12x")
+"""`struct sigaction` of glibc and musl on x86-64 and AArch64: only `sa_flags`."""
+_SA_RESTART = 0x10000000
 
 
 class _Guarded(_thread.RLock):  # type: ignore[misc]  # the stubs call it final, Python does not
@@ -35,9 +44,27 @@ def new_mutex() -> contextlib.AbstractContextManager[object]:
     return _Guarded() if sys.version_info[:2] == (3, 14) and not threads_are_green() else threading.Lock()
 
 
-def allow_interrupt() -> None:
-    """Let Ctrl-C end the next wait without a timeout, as it does by default. The handler stays as it is.
+def interrupt_ends_waits() -> bool:
+    """Whether this thread may wait in the kernel without a timeout, and the program still reacts to Ctrl-C.
 
-    Importing polars 2.2.0 makes the kernel resume such a wait, so that Python does not raise KeyboardInterrupt.
+    A library can install its handler with `SA_RESTART`, as importing polars 2.2.0 does. The kernel then resumes such a
+    wait, so Python does not raise KeyboardInterrupt. A wait with a timeout is never resumed; see signal(7).
     """
-    signal.siginterrupt(signal.SIGINT, True)
+    if threading.current_thread() is not threading.main_thread():
+        return True
+    if IS_MACOS or os.uname().machine not in ("x86_64", "aarch64"):
+        return False
+    import ctypes  # `signal` can set the flag, but not read it
+
+    action = ctypes.create_string_buffer(_SIGACTION.size)
+    if _c_library().sigaction(signal.SIGINT, None, action) != 0:
+        return False
+    (flags,) = _SIGACTION.unpack(action.raw)
+    return not flags & _SA_RESTART
+
+
+@functools.cache
+def _c_library() -> Any:
+    import ctypes
+
+    return ctypes.CDLL(None)

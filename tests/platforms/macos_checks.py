@@ -183,11 +183,13 @@ def test_the_mount_of_the_users_files_is_the_local_root(tmp_path: Path) -> None:
         mount_of(9999)
 
 
-def test_the_default_limit_of_open_files_is_raised_and_no_other() -> None:
+def test_the_command_raises_the_default_limit_of_open_files_and_no_other() -> None:
     program = "import resource as r, sys; n = r.RLIMIT_NOFILE; r.setrlimit(n, (int(sys.argv[1]), r.getrlimit(n)[1]))"
-    program += "; import laila; print(r.getrlimit(n)[0])"
+    program += "; import atexit; atexit.register(lambda: print(r.getrlimit(n)[0]))"
+    program += "; from laila.cli.main import program; sys.argv[1:] = ['version']; program()"
     raised, kept = (
-        int(subprocess.check_output([sys.executable, "-c", program, soft])) for soft in ("256", "300")
+        int(subprocess.check_output([sys.executable, "-c", program, soft]).split()[-1])
+        for soft in ("256", "300")
     )
     hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     assert (raised, kept) == (10240 if hard == resource.RLIM_INFINITY else min(hard, 10240), 300)

@@ -145,7 +145,7 @@ _client, _node, _op, _key, _value, _result, _start, _end, _outcome, _error = (
 def gc_paused() -> Iterator[None]:
     """Pause the garbage collector, which would otherwise scan all operations repeatedly without freeing any."""
     was_enabled = gc.isenabled()
-    gc.disable()
+    gc.disable()  # noqa: TID251  # only while the lab judges a history
     try:
         yield
     finally:

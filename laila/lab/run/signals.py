@@ -13,7 +13,7 @@ from typing import Any
 def interruptible() -> AbstractContextManager[None]:
     """Return a context manager in which SIGTERM and SIGHUP raise KeyboardInterrupt, like Ctrl-C.
 
-    Ctrl-C ends every wait in it, whichever handler a library has installed; see `allow_interrupt`.
+    Ctrl-C ends every wait in it, whichever handler a library has installed; see `interrupt_ends_waits`.
     """
 
     def interrupt(number: int, frame: FrameType | None) -> None:

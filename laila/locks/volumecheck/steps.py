@@ -16,7 +16,6 @@ import errno
 import functools
 import inspect
 import os
-import random
 import secrets
 import select
 import socket
@@ -42,6 +41,7 @@ from laila.system.files.mounts import mount_of
 from laila.system.files.revalidation import MISSING, await_current
 from laila.system.files.staging import Staging
 from laila.system.files.volume_verdict import VolumeVerdict
+from laila.system.jitter import jitter
 
 MAX_WAIT = 5.0
 """Maximum seconds that one step may wait or work; a coordinator that wants more asks again."""
@@ -334,7 +334,7 @@ class ProbeRunner:
             while time.monotonic() < end and len(holds) < MAX_ROUNDS:
                 if not try_lock(descriptor, how, EXCLUSIVE):
                     refused += 1
-                    time.sleep(random.uniform(0.0002, 0.001))  # noqa: S311  spreads the tries, guards nothing
+                    time.sleep(jitter.uniform(0.0002, 0.001))  # spreads the tries
                     continue
                 entered = time.monotonic()
                 count = parse_counter(self._text(file))
@@ -344,7 +344,7 @@ class ProbeRunner:
                 left = time.monotonic()
                 release(descriptor, how)
                 holds.append((entered, left, (count or 0) + 1))
-                time.sleep(random.uniform(0.0, HOLD_TIME))  # noqa: S311  else polling nodes never get the lock
+                time.sleep(jitter.uniform(0.0, HOLD_TIME))  # else polling nodes never get the lock
         return {"holds": [list(hold) for hold in holds], "refused": refused, "corrupt": corrupt}
 
     def update(self, file: str, seconds: float, start: object = None) -> Answer:

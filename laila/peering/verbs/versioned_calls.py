@@ -211,7 +211,7 @@ def updating(
     timeout: float | None,
 ) -> Steps[Entry]:
     """The steps of `update`. Only ConditionFailed leads to another attempt: it proves that nothing was stored."""
-    import random  # `import laila` does not need it
+    from laila.system.jitter import jitter  # `import laila` does not need `random`
 
     if not callable(function):
         raise BadValue(
@@ -244,7 +244,7 @@ def updating(
             )
         backoff = min(2 * max(backoff, now - started), _MAX_BACKOFF)
         # Not the global generator: workers often seed it alike, and their results must not depend on conflicts.
-        yield _pause(min(random.SystemRandom().uniform(0, backoff), deadline - now))
+        yield _pause(min(jitter.uniform(0, backoff), deadline - now))
 
 
 def _first(named: str | Entry, data: Any) -> Entry:

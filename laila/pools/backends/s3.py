@@ -61,6 +61,7 @@ from laila.pools.backend import (
     require_open,
 )
 from laila.pools.backends import s3_races
+from laila.pools.backends.s3_client import TEMPORARY_REFUSALS, new_client, retry_delay
 from laila.pools.backends.s3_listing import MAX_PARALLEL, Listed, ListingCheck, listing
 from laila.pools.backends.server import ServerNamespace, ServerOptions, system_reason
 from laila.pools.base import Pool, PoolCapabilities
@@ -108,7 +109,6 @@ _ABSENT = ("NoSuchKey", "NotFound", "404")
 _TOMBSTONE = b"-"
 _EMPTY_TAG = hashlib.md5(usedforsecurity=False).hexdigest()
 _TAG = re.compile(r"[\w+/=.-]+", re.ASCII)
-_TEMPORARY_REFUSALS = ("SlowDown", "TooManyRequests", "429")
 _PAGE = 1000
 _NAMES_PER_REQUEST = 20
 """Parsing this many names of a listing takes about as long as one request for an object."""
@@ -117,12 +117,11 @@ _PROBE_SUFFIX = ".probe"
 _PATIENCE_FACTOR = 5
 """A request in a race waits for the others this many times as long as a write takes."""
 _TIME_RESOLUTION = 1.0  # seconds, of the Date header and of the times in listings
-_RETRY_DELAY = 0.2  # seconds; it doubles with each try
 _REASONS = {
     "AccessDenied": "EACCES", "InvalidAccessKeyId": "EACCES", "SignatureDoesNotMatch": "EACCES", "403": "EACCES",
     "ExpiredToken": "EACCES", "NoSuchBucket": "ENOENT", "503": "EBUSY", "QuotaExceeded": "EDQUOT",
     "XMinioStorageFull": "ENOSPC", "EntityTooLarge": "EFBIG", "InternalError": "EIO", "500": "EIO",
-    **dict.fromkeys(_TEMPORARY_REFUSALS, "EBUSY"),
+    **dict.fromkeys(TEMPORARY_REFUSALS, "EBUSY"),
 }  # fmt: skip
 
 _Item = TypeVar("_Item")
@@ -572,7 +571,7 @@ class S3Backend(Backend, BatchRemoving, DatedListing, Searchable, Served, Shared
                     or error.reason not in ("EBUSY", "ECONNREFUSED", "ETIMEDOUT")
                 ):
                     raise
-            time.sleep(_RETRY_DELAY * 2 ** (tries - 1))
+            time.sleep(retry_delay(tries))
             tries += 1
 
     def _upload(
@@ -836,7 +835,7 @@ class S3Backend(Backend, BatchRemoving, DatedListing, Searchable, Served, Shared
             reason = _REASONS.get(code) or code or "EIO"
             advice = _ACCESS_ADVICE
             status = error.response.get("ResponseMetadata", {}).get("HTTPStatusCode", 500)
-            refused = status < 500 or code in _TEMPORARY_REFUSALS
+            refused = status < 500 or code in TEMPORARY_REFUSALS
             failure = self._namespace.error(doing, error, reason, advice, unknown=once and not refused)
         except NoCredentialsError as error:
             advice = "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or name a profile in the address"
@@ -881,45 +880,6 @@ class S3Backend(Backend, BatchRemoving, DatedListing, Searchable, Served, Shared
         self._client_lock = threading.Lock()
         self._probing = threading.Lock()
         self._clients = {}
-
-
-@functools.cache
-def _model_loader(data_path: str | None) -> Any:
-    """Return one loader for all clients. Otherwise each would parse the same megabytes of JSON again."""
-    from botocore.loaders import create_loader
-
-    return create_loader(data_path)
-
-
-def new_client(options: Mapping[str, str], login: tuple[str, str] | None, timeout: float, tries: int) -> Any:
-    """Return a boto3 client for the `OPTIONS` of an address. Raises BotoCoreError and ValueError."""
-    import boto3
-    from botocore.config import Config
-    from botocore.session import get_session
-
-    keys = dict(zip(("aws_access_key_id", "aws_secret_access_key"), login or (), strict=False))
-    core = get_session()
-    session = boto3.session.Session(
-        **keys, region_name=options.get("region"), profile_name=options.get("profile"), botocore_session=core
-    )
-    core.register_component("data_loader", _model_loader(core.get_config_variable("data_path")))
-    endpoint = options.get("endpoint")
-    return session.client(
-        "s3",
-        endpoint_url=endpoint,
-        # the usual region of servers other than AWS
-        region_name="us-east-1" if endpoint and session.region_name is None else None,
-        config=Config(
-            connect_timeout=timeout,
-            read_timeout=timeout,
-            retries={"total_max_attempts": tries, "mode": "standard"},
-            max_pool_connections=MAX_PARALLEL * 4,
-            s3={"addressing_style": "path"} if endpoint else {},
-            tcp_keepalive=True,
-            # entries have a checksum of their own; rclone sends that of the whole object with a part
-            response_checksum_validation="when_required",
-        ),
-    )
 
 
 def server_of(options: Mapping[str, str], login: tuple[str, str] | None, bucket: str) -> ServerAddress:

@@ -12,7 +12,8 @@ from typing import IO, Any
 
 from laila.codec import Buffer
 from laila.errors import Corrupt, StorageError
-from laila.pools.backends.s3 import OPTIONS, TRIES, new_client, parse_address, server_of
+from laila.pools.backends.s3 import OPTIONS, TRIES, parse_address, server_of
+from laila.pools.backends.s3_client import new_client
 from laila.pools.backends.s3_listing import ListingCheck, listing
 from laila.pools.backends.server import system_reason
 from laila.system.closable import Closable

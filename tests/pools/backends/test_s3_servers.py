@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 import http.server
+import random
 import threading
 import zlib
 from collections import defaultdict
@@ -92,6 +93,9 @@ def small_server(
 
         def do_GET(self) -> None:
             found = objects.get(self.path.partition("?")[0])
+            if throttled:
+                self.answer(throttled.pop())
+                return
             if any(name.startswith(self.path + "/") for name in objects) and not self.headers["Range"]:
                 self.answer(200, tag=None)  # as SeaweedFS 4.18 does
                 return
@@ -239,3 +243,18 @@ def test_a_put_is_sent_again_only_if_it_was_refused() -> None:
         with pytest.raises(errors.StorageError, match="may have been made") as caught:
             pool["k"] = 1
         assert (caught.value.executed, pool["k"]) == ("maybe", 1)
+
+
+def test_a_read_is_sent_again_without_drawing_from_the_global_generator() -> None:
+    throttled: list[int] = []
+    with small_server(throttled=throttled) as url, S3Pool(url) as pool:
+        pool["k"] = 1
+        before = random.getstate()
+        throttled += [503, 429]
+        assert (pool["k"], throttled) == (1, [])
+        assert random.getstate() == before
+
+        throttled += [503] * (s3_module.TRIES + 1)
+        with pytest.raises(errors.StorageError):
+            pool["k"]
+        assert throttled == [503]

@@ -20,7 +20,6 @@ import enum
 import functools
 import itertools
 import os
-import random
 import resource
 import socket
 import sys
@@ -31,6 +30,7 @@ from typing import Any
 
 from laila.lab.remote.exchanges import Exchanges, RequestRules
 from laila.lab.remote.relay import Direction, End, RelayedConnection
+from laila.system.jitter import jitter
 from laila.system.json_lines import LineServer
 
 CONTROL = "control"
@@ -60,7 +60,7 @@ def _candidates() -> Iterator[int]:
         else _PORTS.stop
     )
     ports = range(_PORTS.start, end)
-    yield from random.sample(ports, len(ports))
+    yield from jitter.sample(ports, len(ports))
     yield from itertools.repeat(0)
 
 
@@ -440,7 +440,7 @@ class ProxyProgram:
 async def serve_links(names: Sequence[str], ports: int) -> None:
     """Forward the links of these nodes for as long as the control socket exists in the working directory."""
     _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
+    resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))  # noqa: TID251  # the proxy's process
     await asyncio.start_unix_server(ProxyProgram(names, ports).serve, CONTROL)
     while Path(CONTROL).exists():
         await asyncio.sleep(_LIVENESS_INTERVAL)

@@ -31,6 +31,8 @@ KEEPALIVE = 2.0
 ACK_TIMEOUT = 10.0
 """Seconds without an acknowledgement after which a connection is dropped."""
 DEFAULT_KNOWN_HOSTS = "~/.ssh/known_hosts"
+_LOG_CHANNEL = "laila.lab.ssh"
+"""Where paramiko logs for our connections. Its own logger belongs to the program."""
 
 
 @functools.cache
@@ -40,7 +42,7 @@ def library() -> Any:
         module = importlib.import_module("paramiko")
     except ImportError as error:
         raise LabError("the ssh driver needs paramiko: pip install 'laila-kit[lab]'") from error
-    logging.getLogger("paramiko").addHandler(logging.NullHandler())  # its messages are raised as errors too
+    logging.getLogger(_LOG_CHANNEL).addHandler(logging.NullHandler())  # its messages are raised as errors too
     return module
 
 
@@ -120,6 +122,7 @@ def _handshake(spec: HostSpec, known: KnownKeys) -> Any:
 
     sock = socket.create_connection((spec.address, spec.port), CONNECT_TIMEOUT)
     transport = library().Transport(sock, packetizer_class=OrderedPacketizer)
+    transport.set_log_channel(_LOG_CHANNEL)
     try:
         _enable_keepalive(sock)
         # Otherwise the second of two small messages waits for a delayed ACK, which takes 40 ms.
