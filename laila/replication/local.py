@@ -27,6 +27,7 @@ from msgspec.structs import replace
 
 from laila.errors import (
     BadConfig,
+    Busy,
     Closed,
     LailaError,
     MixedReplicas,
@@ -122,7 +123,12 @@ class LocalTransport:
         with self.exclusive():
             address = self._leader() or self._elect()
             self.store = self._replicas[address].directory.identity.store
-            return self.to_member(address, replace(request, store=self.store), self._timeout)
+            try:
+                return self.to_member(address, replace(request, store=self.store), self._timeout)
+            except Busy as error:  # no thread removes the files that hold the room
+                time.sleep(timeouts.TICK / 2)
+                self._checkpoint()
+                raise NotLeader(str(error)) from error
 
     def poll_leader(self, request: Request, done: Reply) -> None:
         """Send nothing, because the members run only during a call."""

@@ -214,9 +214,17 @@ class Upload(WriteRequest, frozen=True, tag="upload"):
             raise BadValue("this piece reaches beyond the end of its value")
 
 
-class Spread(WriteRequest, frozen=True, tag="spread"):
+class Spread(WriteRequest, frozen=True, tag="spread", omit_defaults=True):
     lease: Token
     values: LargeValues
+    frees_space: bool = False
+
+
+class Release(WriteRequest, frozen=True, tag="release"):
+    """Ends the lease of a write that was given up. The leader passes a client's request on to the other members."""
+
+    lease: Token
+    from_leader: bool = False
 
 
 class Write(WriteRequest, frozen=True, tag="write"):
@@ -369,7 +377,7 @@ REQUESTS: tuple[type[Request], ...] = (
     View, GetStatus, Get, Scan, Labelled, Barrier, Totals, NextChange, Changes, AwaitRow, LabelChanges, AwaitLabels,
     Download, Check, Repair, OpenSnapshot, SnapshotPage, CloseSnapshot, GetForUpdate, Upload, Spread, Write, Deliver,
     Fetch, Pull, Inspect, GetValue, GetHash, Scrub, Verify, Rebuild, SkipTo, HandOver, Reconfigure, Introduce, Found,
-    Reset, Intent,
+    Reset, Intent, Release,
 )  # fmt: skip
 _decode = msgspec.msgpack.Decoder[Request](Union[REQUESTS]).decode  # noqa: UP007  # `|` takes no tuple
 _decode_delivered = msgspec.msgpack.Decoder(Delivered).decode

@@ -199,7 +199,7 @@ def test_the_room_of_a_trailing_member_excludes_what_it_has_yet_to_get(world: Cl
     reported = member(trailing(world)).exchange.room
     member(head(world)).exchange.room = 2 * reported
     with pytest.raises(StorageError, match="no room"):
-        member(head(world)).lead().require_room(reported)
+        member(head(world)).lead().admission.require_room(reported)
 
 
 @pytest.mark.usefixtures("rare_ticks")
@@ -210,8 +210,8 @@ def test_a_write_does_not_decode_what_a_full_member_lacks(
     answers, _ = member(head(world)).exchange.answers()
     (answer,) = [answer for answer in answers if answer.sender.id == full]
     answer.sender = replace(answer.sender, room=0)
-    monkeypatch.setattr("laila.replication.member.leadership.footprint_of", lambda _: pytest.fail("decoded"))
-    member(head(world)).lead().require_room(1)
+    monkeypatch.setattr("laila.replication.member.admission.footprint_of", lambda _: pytest.fail("decoded"))
+    member(head(world)).lead().admission.require_room(1)
 
 
 def test_an_early_answer_is_final_and_follows_the_published_file(world: Cluster) -> None:

@@ -8,7 +8,8 @@ is a part of the disk that is kept free for removals. All measures are in bytes:
     _logged_bytes              the footprints of the entries that the last checkpoint does not cover
     _applied_bytes             the part of `_logged_bytes` whose entries have been applied
     _unmerged_bytes            what the last checkpoint left in SQLite's log, which has yet to be copied to the table
-    free_bytes                 _disk_free - _logged_bytes - _unmerged_bytes; the leader admits writes by this number
+    reservations.unwritten     the room that was promised to large values, and that they have yet to fill
+    free_bytes                 _disk_free less the logged, unmerged and unwritten bytes; the leader admits writes by it
     free_bytes_with_reserve    free_bytes + half of the reserve, for work that has been admitted already
 
 A committed entry cannot be refused, so there must be room to apply it. A checkpoint makes room by replacing the
@@ -94,7 +95,8 @@ class Housekeeping:
     @property
     def free_bytes(self) -> int:
         """The bytes that can still be stored."""
-        return self._disk_free - self._logged_bytes - self._unmerged_bytes
+        promised = self._logged_bytes + self._unmerged_bytes + self._retention.reservations.unwritten
+        return self._disk_free - promised
 
     @property
     def free_bytes_with_reserve(self) -> int:
@@ -208,6 +210,7 @@ class Housekeeping:
         return self.free_bytes < 2 * history.capacity(self._disk_size)
 
     def _measure(self) -> None:
+        self._retention.reservations.measured()
         self._disk_free, self._disk_size = self._directory.room()
         if self._table.history.resize(self._disk_size, keep_values=not self._disk_is_low):
             self._may_shrink = True

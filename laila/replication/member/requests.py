@@ -172,8 +172,20 @@ class Requests:
 
         lease = self._retention.lease(WRITE, request.lease)
         values = dict(request.values)
+        if lease.outcome is None:  # at once, since the leader expects this member's next answer to include it
+            inode = self._member.directory.values.inode
+            self._transfers.reserve(
+                lease, {digest: size for digest, size in request.values if not inode(digest)}
+            )
+            self._member.exchange.room = self._member.housekeeping.free_bytes
         await self._in_background(lease, fetch)
         return values.keys() <= lease.verified.keys() or lease.progress
+
+    def _release(self, reply: Reply, request: protocol.Release) -> None:
+        self._retention.end(WRITE, request.lease)
+        if self._member.leadership is not None and not request.from_leader:
+            self._member.leadership.admission.release(request.lease)
+        reply(None)
 
     def _value(self, reply: Reply, request: protocol.GetValue) -> None:
         key = request.key
@@ -308,8 +320,28 @@ class Requests:
         )
 
     def _upload(self, reply: Reply, request: protocol.Upload) -> Task[bool]:
-        self._member.lead().require_room(request.size - request.offset, frees_space=request.frees_space)
+        self._reserve(request.lease, {request.digest: request.size}, frees_space=request.frees_space)
         return self._transfers.upload(request)
+
+    def _reserve(self, token: bytes, values: dict[bytes, int], *, frees_space: bool) -> None:
+        """Give a writer the room for those of its values that have none yet, on the disks of a quorum."""
+        admission = self._member.lead().admission
+        housekeeping = self._member.housekeeping
+        lease = self._retention.renew(WRITE, token)
+        if lease and lease.unwritten and housekeeping.free_bytes_with_reserve < 0:
+            self._retention.end(WRITE, token)  # another program has taken its room, so it must apply again
+            lease = None
+        if lease is not None:
+            values = {
+                digest: size
+                for digest, size in values.items()
+                if digest not in lease.reserved and digest not in lease.verified
+            }
+        if values:
+            self._member.exchange.room = housekeeping.free_bytes
+            admission.require_room(sum(values.values()), frees_space=frees_space, lease=lease)
+            self._retention.reservations.add(self._retention.lease(WRITE, token), values)
+            self._member.exchange.room = housekeeping.free_bytes
 
     async def _spread(self, reply: Reply, request: protocol.Spread) -> Any:
         """Return the digests that the leader lacks, or else what `Leadership.spread` answers."""
@@ -319,6 +351,7 @@ class Requests:
         if lacking := await self._transfers.verify(lease, values):
             if not lease.verified.keys().isdisjoint(lacking):
                 raise BadValue("a large value has another size than the one that was given")
+            self._reserve(request.lease, lacking, frees_space=request.frees_space)
             return tuple(lacking)
         outcome = await self._tasks.answer_of(lambda reply: self._member.lead().spread(reply, request))
         if outcome is True:

@@ -16,6 +16,10 @@ So the rule is: **a file stays while the table, the log or a lease names it.** A
 a snapshot, or a member that catches up. It ends when its holder is done, or has made no progress for `NO_PROGRESS`
 seconds, as after the death of a client.
 
+A lease also *reserves* the room for the values that it is going to receive. Otherwise several writers would each be
+promised the same room, and all fail halfway. While room is short, or after a link was lost, writers are *suspected*:
+each must make its next request within `ANSWER` seconds.
+
 A file may be damaged, so its existence proves nothing. A member stores a log entry only after it has read the entry's
 values from its disk and found their digests, which the lease records as `verified`.
 
@@ -29,6 +33,8 @@ from the others when it can.
 from __future__ import annotations
 
 import contextlib
+import math
+from collections import deque
 from collections.abc import Hashable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import partial
@@ -82,6 +88,11 @@ class ValueLease:
         upload_error: Why a piece could not be written after its request was answered.
         snapshot: The open snapshot, for a lease of the kind `SNAPSHOT`.
         owner: The role of a snapshot's reader.
+        reserved: The size of each value for which it was given room.
+        unwritten: The bytes of that room that it has not filled yet.
+        spread_at: The monotonic time at which the leader first asked the others to fetch the reserved values.
+        is_suspected: Whether its writer may be gone.
+        has_ended: Whether it has ended, though tasks may still work for it.
     """
 
     key: tuple[str, Hashable]
@@ -96,6 +107,71 @@ class ValueLease:
     upload_error: Exception | None = None
     snapshot: Snapshot | None = None
     owner: int = 0
+    reserved: dict[bytes, int] = field(default_factory=dict)
+    unwritten: int = 0
+    spread_at: float = math.inf
+    is_suspected: bool = False
+    has_ended: bool = False
+
+
+class Reservations:
+    """The room on one member's disk that is promised to leases, and the room that is about to become free.
+
+    Attributes:
+        sizes: The bytes that each lease was given, whether it has written them or not.
+        total: Their sum.
+        unwritten: The promised bytes that the last measurement of the disk does not include.
+    """
+
+    def __init__(self, leases: Mapping[Any, ValueLease], host: Host) -> None:
+        self._leases = leases
+        self._host = host
+        self.sizes: dict[ValueLease, int] = {}
+        self.total = 0
+        self.unwritten = 0
+        self._freed: deque[tuple[float, int]] = deque()
+        self._freed_bytes = 0
+
+    def add(self, lease: ValueLease, values: Mapping[bytes, int]) -> None:
+        """Promise a lease the room for values that it has none for yet."""
+        if size := sum(values.values()):
+            lease.reserved.update(values)
+            lease.unwritten += size
+            lease.spread_at = math.inf
+            self.sizes[lease] = self.sizes.get(lease, 0) + size
+            self.total += size
+            self.unwritten += size
+
+    def remove(self, lease: ValueLease) -> int:
+        """Take back the room that a lease has not filled. Return all that it was given."""
+        size = self.sizes.pop(lease, 0)
+        self.total -= size
+        self.unwritten -= lease.unwritten
+        lease.reserved.clear()
+        lease.unwritten = 0
+        return size
+
+    def measured(self) -> None:
+        """Note that the disk is being measured, with all that has been written so far."""
+        self.unwritten = sum(lease.unwritten for lease in self.sizes)
+        while self._freed and self._host.now() - self._freed[0][0] > timeouts.ANSWER:
+            self._freed_bytes -= self._freed.popleft()[1]
+
+    def freed(self, size: int) -> None:
+        """Note bytes that are no longer needed. Each member removes them at one of its next checkpoints."""
+        if size:
+            self._freed.append((self._host.now(), size))
+            self._freed_bytes += size
+
+    @property
+    def returning(self) -> int:
+        """The bytes that were freed so recently that they may still be on the disks."""
+        return self._freed_bytes
+
+    def suspect_writers(self) -> None:
+        for (kind, _), lease in self._leases.items():
+            if kind == WRITE:
+                lease.is_suspected = True
 
 
 class Retention:
@@ -105,6 +181,7 @@ class Retention:
         missing: The size of each missing value, by digest.
         restored: Values that were missing, and whose published files are still to be written. The member clears it.
         snapshots: The leases that have a snapshot.
+        reservations: The room that the leases were promised.
     """
 
     def __init__(self, values: Values, table: TableFile, log: RaftLog, host: Host) -> None:
@@ -113,6 +190,7 @@ class Retention:
         self._log = log
         self._host = host
         self._leases: dict[tuple[str, Hashable], ValueLease] = {}
+        self.reservations = Reservations(self._leases, host)
         self._writes = 0
         self._log_version: tuple[int, ...] = ()
         self._log_values: dict[bytes, int] = {}
@@ -140,6 +218,7 @@ class Retention:
         """Renew and return a holder's lease, if it has one."""
         if lease := self._leases.get((kind, holder)):
             lease.renewed = self._host.now()
+            lease.is_suspected = False
         return lease
 
     @contextlib.contextmanager
@@ -152,11 +231,16 @@ class Retention:
         finally:
             lease.workers -= 1
             lease.renewed = self._host.now()
-            if self._leases.get(lease.key) is not lease:
+            if lease.has_ended:
                 self._release(lease)
 
-    def end(self, kind: str, holder: Hashable) -> None:
+    def end(self, kind: str, holder: Hashable, *, stored: bool = False) -> None:
+        """End a holder's lease, if it has one. The room of values that were `stored` does not become free."""
         if lease := self._leases.pop((kind, holder), None):
+            lease.has_ended = True
+            size = self.reservations.remove(lease)
+            if not stored:
+                self.reservations.freed(size)
             if kind == WRITE:
                 self._writes -= 1
             self._release(lease)
@@ -164,7 +248,8 @@ class Retention:
     def expire(self, now: float, *, tight: bool = False) -> None:
         """End the leases without progress. On a `tight` disk, what a dead writer has left must go sooner."""
         for lease in list(self._leases.values()):
-            patience = timeouts.ANSWER if tight and lease.key[0] == WRITE else timeouts.NO_PROGRESS
+            is_suspected = lease.is_suspected or (tight and lease.key[0] == WRITE)
+            patience = timeouts.ANSWER if is_suspected else timeouts.NO_PROGRESS
             if not lease.workers and now - lease.renewed > patience:
                 self.end(*lease.key)
 
@@ -205,6 +290,7 @@ class Retention:
     def replace(self, row: Row) -> None:
         """Note that the table no longer has a row with a large value. The snapshots that have it keep the value."""
         self._candidates.add(row.digest)
+        self.reservations.freed(row.size)
         for lease in self.snapshots:
             if lease.snapshot is not None and row.revision <= lease.snapshot.header.revision:
                 lease.values[row.digest] = row.size

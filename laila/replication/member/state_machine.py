@@ -156,8 +156,10 @@ class StateMachine:
                     command.time,
                     None if entry.values else decided,
                 )
-                if entry.values and result.status == Status.COMMITTED:  # otherwise its client may try again
-                    self._retention.end(WRITE, command.transaction.lease)
+                if entry.values and result.status == Status.COMMITTED:
+                    self._retention.end(WRITE, command.transaction.lease, stored=True)
+                elif entry.values and (lease := self._retention.renew(WRITE, command.transaction.lease)):
+                    lease.is_suspected = True  # its client may try again, or give up without a word
             elif isinstance(command, Expire):
                 yield from self._expire(header.offset + index, command)
             else:

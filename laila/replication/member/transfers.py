@@ -7,6 +7,7 @@ for a transfer. Jobs read and write the files, so the member's thread never wait
 
 from __future__ import annotations
 
+import contextlib
 import logging
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
@@ -213,7 +214,8 @@ class Transfers:
 
         `snapshot` is the one that the first source keeps open meanwhile.
         """
-        with self._retention.working_for(lease, values):
+        with self._retention.working_for(lease, values), contextlib.ExitStack() as stack:
+            stack.callback(self._retention.reservations.remove, lease)
             shortfall = Shortfall(await self.verify(lease, values))
             for source in sources:
                 lost = shortfall.lost if source == sources[0] else set()
@@ -249,12 +251,23 @@ class Transfers:
                 return value
         raise no_copy(failures)
 
-    def require_room(self, size: int) -> None:
+    def reserve(self, lease: ValueLease, values: Mapping[bytes, int]) -> None:
+        """Give a lease the room for those of the values that it has none for. Raises StorageError and NotFound."""
+        if lease.has_ended:
+            raise NotFound("the write has ended")
+        wanted = {digest: size for digest, size in values.items() if digest not in lease.reserved}
+        self.require_room(sum(wanted.values()), promised=lease.unwritten)
+        self._retention.reservations.add(lease, wanted)
+
+    def require_room(self, size: int, promised: int = 0) -> None:
+        """Raise StorageError unless these bytes fit beside all that were `promised`, which others may have taken."""
         if size > self._spare():
+            self._retention.reservations.suspect_writers()
             raise StorageError(
-                f"the disk of {self._directory.root} has no room for {size:,} more bytes; enlarge it, free some, "
-                "or empty the directory to have it rebuilt",
+                f"the disk of {self._directory.root} has no room for {size + promised:,} more bytes; enlarge it, "
+                "free some space on it, or forget entries",
                 reason="ENOSPC",
+                executed="no",
             )
 
     @property
@@ -292,7 +305,7 @@ class Transfers:
         try:
             while queue:
                 batch = _next_batch(queue, piece_size)
-                self.require_room(sum(incoming.size - incoming.received for incoming, _ in batch))
+                self.reserve(lease, {incoming.digest: incoming.size for incoming, _ in batch})
                 wanted = tuple((one.digest, one.size, one.received, size) for one, size in batch)
                 began = self._host.now()
                 pieces = await self._ask(source, protocol.Pull(self._store, wanted, snapshot))
@@ -328,7 +341,8 @@ class Transfers:
             return [not incoming.is_damaged() for incoming, _ in pieces]
 
         intact = await self._tasks.run(write) if pieces else []
-        self._progress(lease, sum(len(piece) for _, piece in pieces))
+        self._progress(lease, written := sum(len(piece) for _, piece in pieces))
+        lease.unwritten = max(0, lease.unwritten - written)
         complete = [one for (one, _), good in zip(pieces, intact, strict=True) if good and one.is_complete]
         for incoming in complete:
             lease.values[incoming.digest] = incoming.size
