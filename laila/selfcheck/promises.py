@@ -63,7 +63,7 @@ _NODE_LOCKING = _Definition(
 )
 _REPLICAS = _Definition(
     REPLICAS,
-    ("store", "servers", "visible", WRITE_KEPT, "majority", "hurt", "members", "disk"),
+    ("store", "servers", "visible", WRITE_KEPT, "majority", "hurt", "large", "members", "disk"),
     ("replicas", "entries", "cluster"),
     {"reads return the newest write": ("register", "cas", "set"), "replicas converge": ("convergence",)},
 )

@@ -80,7 +80,7 @@ def test_what_is_checked_goes_by_what_the_nodes_share() -> None:
     }
     volume = [step.key for step in VOLUME_STEPS]
     peering = ["memory", "stranger", "crash", "durable"]
-    replicas = ["majority", "hurt", "members", "disk"]
+    replicas = ["majority", "hurt", "large", "members", "disk"]
     tried = [
         f"judge-{name}" for name in ("peering", "sessions", "lock", "register", "cas", "set", "convergence")
     ]

@@ -91,3 +91,12 @@ def test_correct_stores_with_more_members_pass(tmp_path: Path, nodes: int) -> No
     """test_lab_check.py has three."""
     result = run_steps(replicated(nodes), {"majority", "members", "disk"}, tmp_path)
     assert result.verdict is RunVerdict.OK, result
+
+
+@pytest.mark.long
+def test_large_values_meet_disks_that_are_nearly_full(tmp_path: Path) -> None:
+    result = run_steps(replace(replicated(), state_mib=256), {"create-store", "large"}, tmp_path)
+    if states(result)["large"] == "skipped":
+        pytest.skip(evidence(result, "large"))
+    assert result.verdict is RunVerdict.OK, evidence(result, "large")
+    assert "2 were stored" in evidence(result, "large")

@@ -7,6 +7,7 @@ signs with the identity of its node.
 from __future__ import annotations
 
 import hashlib
+import itertools
 import json
 import os
 import shutil
@@ -20,6 +21,7 @@ from laila.artifacts import create_maif
 from laila.errors import AccessDenied, ArtifactNotFound, BadValue, DeadlineExceeded, MixedReplicas, QuorumLost
 from laila.peering.policy import Policy
 from laila.pools.entries import constant, payload
+from laila.replication.commands import MAX_INLINE_VALUE
 from laila.replication.pool import ReplicatedPool
 from laila.selfcheck.clients.base import (
     CLIENT_NAME,
@@ -43,6 +45,8 @@ from laila.system.keyring import cluster_keyring
 T = TypeVar("T")
 JOIN_TIMEOUT = 40.0
 """Seconds to wait for the links to come up. The DNS of a cluster may remember for 30 s that a pod had no name."""
+_LARGE_EVERY = 16
+"""One in this many values of a workload on entries is large, so that every fault meets some."""
 
 
 class ReplicasClient(ClientBase):
@@ -59,6 +63,7 @@ class ReplicasClient(ClientBase):
     ops: tuple[str, ...] = (
         *("read", "write", "cas", "add", "remove", "list", "digest"),
         *("create", "members", "add_member", "remove_member", "scrub", "replace_disk"),
+        *("write_large", "read_large"),
     )
 
     def open(self, options: Mapping[str, str]) -> None:
@@ -87,7 +92,7 @@ class ReplicasClient(ClientBase):
         elif value is None:
             self._pool.delete(name.removeprefix(ENTRY))
         else:
-            self._pool[name.removeprefix(ENTRY)] = json.dumps(value)
+            self._pool[name.removeprefix(ENTRY)] = self._text_of(value)
         return {}
 
     def read(self, request: Request, timeout: float) -> dict[str, Any]:
@@ -102,7 +107,7 @@ class ReplicasClient(ClientBase):
     def cas(self, request: Request, timeout: float) -> dict[str, Any]:
         """Replace an entry whose value is `old`, on the condition that its version is still the one that was read."""
         name = string_field(request, "key")
-        new = constant(json.dumps(request.get("new"))).record
+        new = constant(self._text_of(request.get("new"))).record
         if not name.startswith(ENTRY):
             raise RequestRefused("only entries can be swapped; use the workload cas=entries")
         key = name.removeprefix(ENTRY)
@@ -154,6 +159,17 @@ class ReplicasClient(ClientBase):
         record = constant(json.dumps("")).record
         return {"created": self._pool.put_if(key, record, None) is not None}
 
+    def write_large(self, request: Request, timeout: float) -> dict[str, Any]:
+        """Write an entry of `size` random bytes, and return their `digest`."""
+        value = os.urandom(int(request["size"]))
+        self._pool[string_field(request, "key").removeprefix(ENTRY)] = value
+        return {"digest": hashlib.sha256(value).hexdigest()}
+
+    def read_large(self, request: Request, timeout: float) -> dict[str, Any]:
+        """Return the `digest` of an entry that `write_large` has written; null if it is absent."""
+        value = self._pool[string_field(request, "key").removeprefix(ENTRY)]
+        return {"digest": None if value is None else hashlib.sha256(value).hexdigest()}
+
     def members(self, request: Request, timeout: float) -> dict[str, Any]:
         """Return the status of the store and its members."""
         return self._store.admin.status()
@@ -184,6 +200,9 @@ class ReplicasClient(ClientBase):
         shutil.rmtree(old, ignore_errors=True)
         return {}
 
+    def _text_of(self, value: Any) -> str:
+        return json.dumps(value)
+
     def _replica_at(self, node: str) -> str:
         return f"laila://{self._peer_names.get(node, node)}/{self._store_name}"
 
@@ -194,14 +213,23 @@ class ReplicasClient(ClientBase):
 
 
 class EntriesClient(ReplicasClient):
-    """A client of the replicated pool: every key names an entry."""
+    """A client of the replicated pool: every key names an entry. Some values are padded until they are large."""
 
     ops = ("read", "write", "cas", "digest")
+
+    def open(self, options: Mapping[str, str]) -> None:
+        super().open(options)
+        self._written = itertools.count()
 
     def execute(self, request: Request) -> Any:
         if isinstance(request.get("key"), str):
             request = {**request, "key": ENTRY + request["key"]}
         return super().execute(request)
+
+    def _text_of(self, value: Any) -> str:
+        if next(self._written) % _LARGE_EVERY:
+            return json.dumps(value)
+        return json.dumps(value).ljust(MAX_INLINE_VALUE + 1)
 
 
 def _connect(policy: Policy, nodes: Mapping[str, str], deadline: float) -> None:

@@ -18,6 +18,7 @@ from laila.selfcheck.steps import (
     applications,
     crashes,
     deployment,
+    large_values,
     links,
     members,
     replacements,
@@ -211,6 +212,13 @@ REPLICA_STEPS: tuple[Step, ...] = (
         replicas.damage_is_repaired,
         "Bytes that a disk damaged must never be served, must be detected, and must be repaired from other replicas.",
     ),
+    _step(
+        "large",
+        "large values share the room",
+        large_values.large_values_share_the_room,
+        "A large value must be stored if a majority has room for it, whoever leads and however many write at once. A "
+        "write that is refused must say that it had no effect.",
+    ),
 )
 MEMBERSHIP_STEPS: tuple[Step, ...] = (
     _step(
@@ -226,7 +234,7 @@ MEMBERSHIP_STEPS: tuple[Step, ...] = (
         "A replica with an empty disk must not vote until it is rebuilt. Otherwise acknowledged writes are lost.",
     ),
 )
-NOT_ON_PODS = frozenset({"stranger", "full", "read-only", "alive", "members"})
+NOT_ON_PODS = frozenset({"stranger", "full", "read-only", "alive", "large", "members"})
 """The keys of the steps that need a node, a mount or a clock of the lab's own, or that change the members by hand,
 which nodes that follow their StatefulSet would undo.
 """

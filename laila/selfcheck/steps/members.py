@@ -82,7 +82,7 @@ def change_under_load(session: LailaSession) -> str:
         for op, count in (("remove_member", len(session.names) - 1), ("add_member", len(session.names))):
             session.set_status(f"{op} {node}")
             replicas.must(session, node, op, node=node)
-            _wait_for_voters(session, node, count, f"after {op} of {node}")
+            wait_for_voters(session, node, count, f"after {op} of {node}")
             session.history.event("note", f"the store has {count} members", node=node)
             _wait_for_all_operations(session, load, f"after {op} of {node}")
 
@@ -99,7 +99,7 @@ def replace_disk_under_load(session: LailaSession) -> str:
         nonlocal seconds
         _lose_disk_of_bare_majority(session, victim)
         resumed = time.monotonic()
-        _wait_for_voters(session, victim, len(session.names), f"after the disk of {victim} was replaced")
+        wait_for_voters(session, victim, len(session.names), f"after the disk of {victim} was replaced")
         seconds = time.monotonic() - resumed
         _wait_for_all_operations(session, load, "afterwards")
 
@@ -152,7 +152,7 @@ def _wait_for_all_operations(session: LailaSession, load: Load, when: str) -> No
     session.fail_on(late, f"the store did not work for {within:g} s {when}")
 
 
-def _wait_for_voters(session: LailaSession, node: str, count: int, when: str) -> None:
+def wait_for_voters(session: LailaSession, node: str, count: int, when: str) -> None:
     """Wait until the store has this many members, all up to date; the step fails if it does not."""
 
     def problems() -> list[str]:

@@ -1,0 +1,101 @@
+"""The step in which large values, which have a path of their own, meet disks that are nearly full."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager
+
+from laila.lab.drivers.linux import disks
+from laila.lab.faults.probes import run_script
+from laila.lab.run.steps import SkipStep
+from laila.selfcheck.nodes import ENTRY, store_of
+from laila.selfcheck.session import LailaSession
+from laila.selfcheck.steps import replicas
+from laila.selfcheck.steps.members import wait_for_voters
+from laila.system.concurrency import wait_until
+
+_SIZE = 12_000_000
+"""The bytes of a value. It is more than a member may take from the reserve of a disk of the lab."""
+_WRITERS = 4
+_FITTING = 2
+
+
+def large_values_share_the_room(session: LailaSession) -> str:
+    """A full leader has a value stored that the others have room for. Of simultaneous writes, those that fit are."""
+    if not disks.limited(session.driver.run):
+        raise SkipStep("the nodes have no disks of their own that could be filled")
+    full = replicas.leader(session)
+    prefix = f"{ENTRY}large-{session.rng.getrandbits(32):08x}"
+    keys = [f"{prefix}-{number}" for number in range(1 + _WRITERS)]
+    with _rooms(session, dict.fromkeys(session.names, 1.5) | {full: 0.25}):
+        _, wrong = _write_at_once(
+            session, keys[:1], fitting=1, where=f"all disks but that of {full}, the leader"
+        )
+    with _rooms(session, dict.fromkeys(session.names, _FITTING + 0.7)):
+        stored, also_wrong = _write_at_once(session, keys[1:], fitting=_FITTING, where="each disk")
+    session.fail_on(wrong + also_wrong, "large writes went wrong on disks that were nearly full")
+    for key in keys:
+        replicas.must(session, full, "write", key=key, value=None)
+    return (
+        f"{_SIZE // 10**6} MB were stored although {full}, the leader, was full; of {_WRITERS} such writes at once, "
+        f"{stored} were stored, and the others refused without effect"
+    )
+
+
+def _write_at_once(
+    session: LailaSession, keys: list[str], *, fitting: int, where: str
+) -> tuple[int, list[str]]:
+    """Write a large value under each key. Return how many were stored, and what went wrong."""
+
+    def write(position: int) -> tuple[bool, str]:
+        node = session.names[position % len(session.names)]
+        outcome = replicas.op(session, node, "write_large", key=keys[position], size=_SIZE)
+        found = replicas.must(session, node, "read_large", key=keys[position])["digest"]
+        if outcome.ok:
+            return True, "" if found == outcome.result[
+                "digest"
+            ] else f"{keys[position]} was not read as written"
+        if (outcome.reason, outcome.executed, found) != ("ENOSPC", "no", None):
+            state = "absent" if found is None else "present"
+            return (
+                False,
+                f"{keys[position]} is {state}, and its write ended with executed={outcome.executed!r}: {outcome}",
+            )
+        return False, ""
+
+    with ThreadPoolExecutor(len(keys)) as writers:
+        outcomes = list(writers.map(write, range(len(keys))))
+    stored = sum(is_stored for is_stored, _ in outcomes)
+    wrong = [problem for _, problem in outcomes if problem]
+    if stored < fitting:
+        wrong.insert(0, f"{stored} of {len(keys)} values were stored, with room for {fitting} on {where}")
+    return stored, wrong
+
+
+@contextmanager
+def _rooms(session: LailaSession, values: Mapping[str, float]) -> Iterator[None]:
+    """Fill the disk of each node until it has room for this many values. Afterwards all members must recover."""
+
+    def have_noticed() -> bool:
+        return all(_room_of(session, node) < (count + 0.25) * _SIZE for node, count in values.items())
+
+    driver = session.driver
+    with ExitStack() as emptying:
+        for node, count in values.items():
+            room = _room_of(session, node)
+            wanted = int(count * _SIZE)
+            if room <= wanted:
+                raise SkipStep(f"the disk of {node} has no room for {wanted:,} bytes; raise state_mib")
+            ballast = f"{driver.files.state_path(node)}/.lab-ballast"
+            emptying.callback(run_script, driver, node, "remove the ballast", 'rm -f "$1"', ballast)
+            run_script(driver, node, "fill the disk", 'fallocate -l "$2" "$1"', ballast, str(room - wanted))
+            session.history.event("note", f"{node} has room for {wanted:,} bytes", node=node)
+        wait_until(have_noticed, session.thresholds.heal_within, what="the members to measure their disks")
+        yield
+    wait_for_voters(session, session.names[0], len(session.names), "after the disks had room again")
+
+
+def _room_of(session: LailaSession, node: str) -> int:
+    served = session.must(node, "status")["status"]["replicas"]
+    return next(int(replica["room"]) for replica in served if replica["store"] == store_of(session.topology))
