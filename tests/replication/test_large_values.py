@@ -334,6 +334,7 @@ def test_only_one_piece_at_a_time_is_answered_before_it_is_written(
     assert written
 
 
+@pytest.mark.parametrize("world", [1], indirect=True)  # otherwise the leader hands over
 def test_the_next_piece_gets_the_error_of_one_that_was_answered(
     world: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -221,3 +221,18 @@ def test_a_full_member_is_not_told_to_give_up_its_data_while_another_is_down(
     down.start()
     world.until(world.has_converged, "it has not started")
     assert write(world, {b"ekey": value})
+
+
+@pytest.mark.parametrize("advice", ["forget entries", "enlarge it"])
+def test_the_advice_of_a_member_that_cannot_catch_up_helps(world: Cluster, advice: str) -> None:
+    full = followers(world)[0]
+    give_room(world, 0.3, full)
+    write(world, {b"ekey": os.urandom(2 * SIZE)})
+    world.until(lambda: member(full).catch_up.stuck, "it has not noticed")
+    assert advice in member(full).catch_up.problem
+    assert "empty" not in member(full).catch_up.problem
+    if advice == "forget entries":
+        delete(world, b"ekey")
+    else:
+        give_room(world, 3, full)
+    world.until(world.has_converged, "it has not caught up")

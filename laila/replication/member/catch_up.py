@@ -154,8 +154,11 @@ class CatchUp:
         def ended(outcome: SnapshotWriter | Exception | None) -> None:
             self._running.remove(kind)
             if kind != _REPAIR:
-                self.problem = str(outcome) if isinstance(outcome, Exception) else ""
                 self.stuck = _is_full(outcome) or (self.stuck and kind == _SNAPSHOT)
+                if isinstance(outcome, Exception):
+                    self.problem = str(outcome)
+                elif not self.stuck:
+                    self.problem = ""
             if kind == _SNAPSHOT and self.stuck:
                 self._due[kind] = self._host.now() + timeouts.ANSWER
             elif kind != _LOG or outcome is not None:

@@ -76,6 +76,7 @@ class Requests:
         """The role of the current request."""
         self._running = Counter[tuple[Role, bool]]()
         self._is_reading = False
+        self._gave_way_at = -math.inf
         self._views: list[tuple[Reply, float]] = []
         self._version = self._view_version()
 
@@ -319,9 +320,31 @@ class Requests:
             lambda reply: self._member.lead().write(reply, request, footprint, accesses)
         )
 
-    def _upload(self, reply: Reply, request: protocol.Upload) -> Task[bool]:
+    async def _upload(self, reply: Reply, request: protocol.Upload) -> bool:
         self._reserve(request.lease, {request.digest: request.size}, frees_space=request.frees_space)
-        return self._transfers.upload(request)
+        lease = self._retention.lease(WRITE, request.lease)
+        try:
+            return await self._transfers.upload(request)
+        except OSError:
+            if lease.has_ended:  # which has removed its file
+                raise NotFound("the upload was interrupted; send the value again") from None
+            self._give_way()
+            raise
+
+    def _give_way(self) -> None:
+        """Have another member lead, because this one's disk has failed. Raises NotLeader unless that is of no use.
+
+        If it leads again so soon, the other disks fail too, and the client must hear of it.
+        """
+        leadership = self._member.lead()
+        if (
+            leadership.leader.successor is None
+            and self._host.now() - self._gave_way_at > timeouts.NO_PROGRESS
+        ):
+            self._gave_way_at = self._host.now()
+            leadership.hand_over(set(leadership.leader.followers))
+        if leadership.leader.successor is not None:
+            raise NotLeader("this member's disk has failed, so it hands over")
 
     def _reserve(self, token: bytes, values: dict[bytes, int], *, frees_space: bool) -> None:
         """Give a writer the room for those of its values that have none yet, on the disks of a quorum."""

@@ -284,7 +284,7 @@ class Directory:
         except apsw.FullError as error:
             raise StorageError(
                 f"the table in {self.root} is damaged, and its disk has no room for a repaired copy; enlarge the disk, "
-                "or empty the directory to have it rebuilt from the other members",
+                "or free some space on it",
                 reason="ENOSPC",
             ) from error
         if not intact:
