@@ -653,6 +653,16 @@ class Artifact(Versioned):
                 items.append(contents.item(len(items), block) | {"type": "encrypted"})
         return items
 
+    def _previews(self) -> list[dict[str, Any]]:
+        """Return the `contents.preview` of each item. Nothing is decrypted."""
+        items: list[dict[str, Any]] = []
+        for block in self._items():
+            if key_id_of(block) is not None:
+                items.append(contents.preview(len(items), block) | {"type": "encrypted"})
+            elif not _marks_private(block):
+                items.append(contents.preview(len(items), block))
+        return items
+
     def _items(self) -> Iterator[PendingBlock]:
         """Verify the file, and yield its blocks except the lineage, followed by the unsaved blocks."""
         document = self._document

@@ -7,7 +7,7 @@ import os
 import sys
 import zlib
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 from laila import codec
@@ -26,6 +26,7 @@ VALUE_TYPE = "value_type"
 COMPRESSED = "application/x-laila-embeddings+zlib"
 MAX_RATIO = 8
 """Maximum expansion of compressed embeddings: a Huffman code uses at least one bit per byte."""
+_PREVIEW = 4096
 Metadata = Mapping[str, Any] | None
 Title = str | Metadata
 
@@ -234,6 +235,14 @@ def item(index: int, block: PendingBlock) -> dict[str, Any]:
         "metadata": metadata,
         "id": block.block_id.hex(),
     }
+
+
+def preview(index: int, block: PendingBlock) -> dict[str, Any]:
+    """Return an `item` with only the beginning of its content, and with its stored size as `bytes`."""
+    shown = item(index, replace(block, data=block.data[:_PREVIEW])) | {"bytes": len(block.data)}
+    if shown["type"] == "binary" and shown["metadata"].get(CONTENT_TYPE) == COMPRESSED:
+        shown["type"] = "embeddings"
+    return shown
 
 
 def _bytes(data: memoryview) -> Any:

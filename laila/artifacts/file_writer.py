@@ -305,7 +305,7 @@ class FileWriter:
         fields = self._unsigned(block)
         if self.signer is not None:
             if written is None or not _is_large(block):
-                raw = self.signer.sign(b"".join((fields.signed_header, block.data, block.metadata)))
+                raw = self.signer.sign(buffers.joined((fields.signed_header, block.data, block.metadata)))
             else:
                 with written.message(fields.signed_header, fields.data_at, fields.body_size) as message:
                     raw = self.signer.sign(message)

@@ -122,7 +122,7 @@ class InputBuffer:
         begin = at - len(prefix)
         self._check_readable(begin, len(prefix) + size)
         if size <= JOINED_UP_TO or self._view.readonly:
-            yield prefix + self._view[at : at + size]
+            yield buffers.joined((prefix, self._view[at : at + size]))
             return
         patch = (begin // _PAGE * _PAGE, -(-at // _PAGE) * _PAGE, begin)
         before = bytes(self._view[begin:at])

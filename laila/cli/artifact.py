@@ -13,6 +13,7 @@ from laila.artifacts import Artifact, Finding, TrustSet, load_maif
 from laila.artifacts.contents import VALUE_TYPE
 from laila.cli.command import Command, command, group, option, trust_options
 from laila.cli.output import print_result, trust_set, when
+from laila.cli.storages import values_on_disk
 from laila.errors import ArtifactError, NotFound, StorageError
 from laila.stores.shared.certificate_file import CertificateFile
 from laila.system.display.formatting import plain, quantity, size, table
@@ -38,6 +39,7 @@ def _action(name: str, text: str, view: Callable[[Artifact, bool, str], View]) -
     return declare(partial(_run, view))
 
 
+@values_on_disk()
 def _run(view: Callable[[Artifact, bool, str], View], arguments: argparse.Namespace) -> int:
     trust = trust_set(arguments)
     if trust is not None:
@@ -52,6 +54,8 @@ def _run(view: Callable[[Artifact, bool, str], View], arguments: argparse.Namesp
         raise NotFound(f"{arguments.file} does not exist") from error
     except ArtifactError as error:
         return _report_unreadable(arguments, error)
+    except StorageError:
+        raise
     except OSError as error:
         raise StorageError(f"cannot read {arguments.file}: {error.strerror}") from error
     # Its fields are shown if it is intact, even when its signer is not trusted.
@@ -121,7 +125,7 @@ def _show(artifact: Artifact, intact: bool, verdict: str) -> View:
     title = f"artifact of {plain(artifact.agent_id)}{named}\n{verdict}; saved {when(artifact.modified)}"
     if not intact:
         return {"items": []}, title, ["its content is not shown, because the artifact is damaged"]
-    items = [_row(item) for item in artifact.get_content_list(decrypt=False, decode=False)]
+    items = [_row(item) for item in artifact._previews()]
     rows = [
         [str(item["index"]), item["type"], size(item["bytes"]), plain(item["title"]), plain(item["preview"])]
         for item in items
@@ -131,16 +135,12 @@ def _show(artifact: Artifact, intact: bool, verdict: str) -> View:
 
 
 def _row(item: dict[str, Any]) -> dict[str, Any]:
-    content = item["content"]
     text = item["text"]
-    count = len(text.encode("utf-8", "replace"))
-    if isinstance(content, bytes | memoryview):
-        count = memoryview(content).nbytes
     if item["type"] == "value":
         text = str(item["metadata"].get(VALUE_TYPE, ""))
     preview = " ".join(text.split())[:60]
-    fields = {key: item[key] for key in ("index", "type", "title", "metadata", "id")}
-    return {**fields, "bytes": count, "preview": preview}
+    fields = {key: item[key] for key in ("index", "type", "title", "metadata", "id", "bytes")}
+    return {**fields, "preview": preview}
 
 
 def _log(artifact: Artifact, intact: bool, verdict: str) -> View:

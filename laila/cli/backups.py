@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import argparse
 import contextlib
-import os
 import shutil
 import signal
 import sys
@@ -43,6 +42,7 @@ from laila.cli.storages import (
     open_storage,
     require_store,
     store_option,
+    values_on_disk,
 )
 from laila.errors import AlreadyPublished, BadConfig, BadValue, ConditionFailed, Corrupt, LailaError, NotFound
 from laila.pools.base import Pool
@@ -97,15 +97,10 @@ _OpenSite = Callable[[], contextlib.AbstractContextManager[tuple[Site, TrustSet]
 def _as_job() -> Iterator[None]:
     # A Job is stopped with SIGTERM, and should remove its unfinished file or upload.
     handler = signal.signal(signal.SIGTERM, signal.default_int_handler)
-    directory = tempfile.tempdir
-    # In a node's container, /tmp is small and counts as memory.
-    state = os.environ.get("LAILA_STATE_DIR")
-    if state and "TMPDIR" not in os.environ and os.access(state, os.W_OK):
-        tempfile.tempdir = state
     try:
-        yield
+        with values_on_disk():
+            yield
     finally:
-        tempfile.tempdir = directory
         signal.signal(signal.SIGTERM, handler)
 
 

@@ -11,37 +11,78 @@ import base64
 import contextlib
 import json
 import math
+import os
+import re
 import sys
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
+from functools import partial
+from itertools import chain, islice
 from pathlib import Path
 from typing import Any
 
+from laila.cli import large_values
 from laila.cli.command import command, option, timeout_option
 from laila.cli.identity import IDENTITY_OPTION, command_policy
 from laila.cli.output import address_of, print_result, show
-from laila.errors import BadConfig, Unreachable
+from laila.cli.storages import values_on_disk
+from laila.codec import Buffer, Encoded, msgpack_head, nbytes_of
+from laila.codec.decoder import BYTEARRAY_BUFFER, BYTES_BUFFER
+from laila.errors import BadConfig, DeadlineExceeded, LailaError, Unreachable
+from laila.peering.limits import memory
+from laila.peering.verbs.call_future import LinkFuture
 from laila.pools import EntryKey
-from laila.pools.entries import constant
+from laila.pools.entries import (
+    MAX_HEAD,
+    Entry,
+    bytes_payload,
+    constant,
+    packed_payload,
+    payload,
+    with_bytes_payload,
+    with_packed_payload,
+)
 from laila.pools.ids import nickname_id
+from laila.system import buffers
 from laila.system.display import formatting
+from laila.system.files.durable_files import reported
+from laila.system.files.extents import BLOCK
+from laila.system.files.scratch import Scratch
 from laila.system.keyring import command_keyring
+from laila.system.spool import Spool
 
 MAX_ARRAY = 10_000
 """The maximum number of array items to print. For a larger array, only the type and shape are printed."""
 
 
-def read_value(text: str | None, file: str | None, *, as_bytes: bool, as_text: bool) -> Any:
-    """The value to memorize, from the command line, a file or (`-`) standard input. Raises BadConfig."""
-    if (text is None) == (file is None):
+_DECODED_SIZE = 32
+"""Bytes of memory that one byte of msgpack may take once it is decoded and formatted."""
+_LARGE_BYTES = b"|".join(
+    re.escape(b"\x93" + msgpack_head.pack(tag.packed)) for tag in (BYTES_BUFFER, BYTEARRAY_BUFFER)
+)
+"""Matches a reference to large bytes in a head: a list of three that begins with one of these marks."""
+
+
+def _new_entry(arguments: argparse.Namespace, scratch: Scratch) -> Entry:
+    """The entry to memorize, from the command line, a file or (`-`) standard input. Raises BadConfig."""
+    if (arguments.value is None) == (arguments.file is None):
         raise BadConfig("pass the value either as an argument or with --file (- for standard input)")
-    where = "the value" if file is None else "standard input" if file == "-" else file
-    content = text.encode() if text is not None else _read(str(file))
-    if as_bytes:
-        return content
+    where = "standard input" if arguments.file == "-" else arguments.file or "the value"
+    entry_of = partial(constant, nickname=arguments.nickname, ttl=arguments.ttl)
+    blocks = iter([arguments.value.encode()]) if arguments.file is None else _blocks(arguments.file)
+    beginning = b"".join(islice(blocks, MAX_HEAD // BLOCK))
     try:
-        decoded = content.decode("utf-8")
-        return decoded if as_text else json.loads(decoded)
+        if len(beginning) < MAX_HEAD:
+            if arguments.bytes:
+                return entry_of(beginning)
+            return entry_of(beginning.decode() if arguments.text else json.loads(beginning.decode()))
+        content = chain(large_values.windows(memoryview(beginning)), blocks)
+        if arguments.bytes:
+            return with_bytes_payload(entry_of(None), _in_place(arguments.file) or scratch.collect(content))
+        pack = large_values.pack_text if arguments.text else large_values.pack_json
+        return with_packed_payload(entry_of(None), pack(large_values.decoded(content), scratch.collect))
+    except LailaError:
+        raise
     except UnicodeDecodeError as error:
         raise BadConfig(f"{where} is not valid UTF-8; add --bytes to store it as bytes") from error
     except (ValueError, RecursionError) as error:
@@ -50,11 +91,24 @@ def read_value(text: str | None, file: str | None, *, as_bytes: bool, as_text: b
         ) from error
 
 
-def _read(file: str) -> bytes:
+def _blocks(file: str) -> Iterator[bytes]:
     try:
-        return sys.stdin.buffer.read() if file == "-" else Path(file).read_bytes()
+        with contextlib.nullcontext(sys.stdin.buffer) if file == "-" else Path(file).open("rb") as opened:
+            while block := opened.read(BLOCK):
+                yield block
     except OSError as error:
         raise BadConfig(f"{file} cannot be read: {error.strerror}") from error
+
+
+def _in_place(file: str) -> Buffer | None:
+    """Return a large regular file as a buffer that the link reads while it sends, so that it needs no copy."""
+    path = Path(file)
+    with reported(f"read {file}"):
+        if file == "-" or not path.is_file():
+            return None
+        with path.open("rb") as opened:
+            size = os.fstat(opened.fileno()).st_size
+            return Spool(path.parent, 0).adopt(opened.fileno(), size).content.as_buffer()
 
 
 def plain(value: Any) -> Any:
@@ -112,7 +166,7 @@ _COMMON = (
     IDENTITY_OPTION,
     option("--pool NICK", "the pool's nickname (default: the node's default pool)"),
     option("--at PEER", "forward the request through the node to this peer (name or id)"),
-    timeout_option(10.0),
+    timeout_option(10.0, "time to wait for a response, or for progress with a large value"),
 )
 _NICKNAME = option("--nickname NAME", "the entry's nickname, instead of its id")
 
@@ -142,6 +196,17 @@ def _peer(arguments: argparse.Namespace) -> Iterator[Any]:
         policy.close()
 
 
+def _finish(call: LinkFuture, timeout: float) -> Any:
+    """Return the result of a call. It may take longer than `timeout` while it makes progress."""
+    while True:
+        before = call.progress, call.progressed_at
+        try:
+            return call.wait(timeout)
+        except DeadlineExceeded:
+            if call.done or before == (call.progress, call.progressed_at):
+                raise
+
+
 def _selection(arguments: argparse.Namespace) -> dict[str, Any]:
     """The chosen entries and pool, as keyword arguments of a verb."""
     ids = arguments.id if isinstance(arguments.id, list) else [arguments.id] if arguments.id else []
@@ -166,10 +231,10 @@ def _selection(arguments: argparse.Namespace) -> dict[str, Any]:
     *_COMMON,
 )
 def memorize(arguments: argparse.Namespace) -> None:
-    value = read_value(arguments.value, arguments.file, as_bytes=arguments.bytes, as_text=arguments.text)
-    entry = constant(value, nickname=arguments.nickname, ttl=arguments.ttl)
-    with _peer(arguments) as peer:
-        peer.memorize(entries=entry, pool_nickname=arguments.pool).wait(arguments.timeout)
+    with values_on_disk() as scratch:
+        entry = _new_entry(arguments, scratch)
+        with _peer(arguments) as peer:
+            _finish(peer.memorize(entries=entry, pool_nickname=arguments.pool), arguments.timeout)
     result = {"id": entry.global_id, "nickname": arguments.nickname, "pool": arguments.pool}
     print_result(arguments, result, entry.global_id)
 
@@ -186,23 +251,79 @@ def memorize(arguments: argparse.Namespace) -> None:
     *_COMMON,
 )
 def remember(arguments: argparse.Namespace) -> None:
-    with _peer(arguments) as peer:
-        answer = peer.remember(**_selection(arguments)).wait(arguments.timeout)
-    entry = answer if arguments.nickname else answer[0]  # a list of ids is answered with a list
-    value = entry.data
-    if arguments.bytes:
-        _write_raw(value)
+    with values_on_disk():
+        with _peer(arguments) as peer:
+            answer = _finish(peer.remember(**_selection(arguments)), arguments.timeout)
+        entry = answer if arguments.nickname else answer[0]  # a list of ids is answered with a list
+        if entry.record.nbytes > MAX_HEAD and _print_in_pieces(arguments, entry.record):
+            return
+        _require_memory(entry.record)
+        value = _decoded(entry.record)
+        if arguments.bytes:
+            _write_raw(value)
+        else:
+            print_result(arguments, {"value": plain(value), "type": type(value).__name__}, readable(value))
+
+
+def _print_in_pieces(arguments: argparse.Namespace, record: Encoded) -> bool:
+    """Print large bytes, a string or a value of JSON's types without decoding it whole. For others, return False."""
+    pieces: Iterable[str]
+    if found := bytes_payload(record):
+        kind, raw = found
+        pieces = large_values.bytes_as_json(raw) if arguments.json else large_values.bytes_as_literal(raw)
+    elif len(record.buffers) == 1 and (packed := packed_payload(record)):
+        pieces = large_values.JsonPrinter(packed)
+        if not (kind := pieces.checked_type()):
+            return False
+        if kind == "str":
+            raw = packed[large_values.HEADER_SIZE :]
+            if not arguments.json:
+                pieces = large_values.decoded(large_values.windows(raw), "surrogatepass")
+        elif arguments.bytes:
+            raise _not_raw(kind)
     else:
-        print_result(arguments, {"value": plain(value), "type": type(value).__name__}, readable(value))
+        return False
+    if arguments.bytes:
+        _write_raw(raw)
+    elif arguments.json:
+        sys.stdout.writelines(chain(['{"value": '], pieces, [f', "type": "{kind}"}}\n']))
+    else:
+        sys.stdout.writelines(chain(pieces, ["\n"]))
+    return True
+
+
+def _require_memory(record: Encoded) -> None:
+    """Refuse a value for which the kernel would kill this process. Arrays use their buffers, and need no memory."""
+    packed = packed_payload(record) or record.head
+    needed = _DECODED_SIZE * len(packed)
+    if re.search(_LARGE_BYTES, packed):
+        needed += _DECODED_SIZE * (record.nbytes - len(packed))
+    if needed > memory():
+        raise BadConfig(
+            f"the value has {formatting.size(record.nbytes)} and types that JSON lacks, so printing it needs more "
+            "memory than this command has; read it in a program, with `laila.remember`"
+        )
+
+
+def _decoded(record: Encoded) -> Any:
+    """Decode a payload from writable buffers, which may be in a file. A tensor would copy a read-only one to memory."""
+    copies = tuple(buffers.allocate_each(list(map(nbytes_of, record.buffers))))
+    for copy, buffer in zip(copies, record.buffers, strict=True):
+        buffers.fill(copy, memoryview(buffer))
+    return payload(Encoded(record.head, copies))
 
 
 def _write_raw(value: Any) -> None:
     if isinstance(value, str):
         value = value.encode()
     if not isinstance(value, bytes | bytearray | memoryview):
-        raise BadConfig(f"the value is a {type(value).__name__}, not bytes or a string; omit --bytes")
-    sys.stdout.buffer.write(value)
+        raise _not_raw(type(value).__name__)
+    sys.stdout.buffer.writelines(large_values.windows(memoryview(value)))
     sys.stdout.buffer.flush()
+
+
+def _not_raw(kind: str) -> BadConfig:
+    return BadConfig(f"the value is a {kind}, not bytes or a string; omit --bytes")
 
 
 @command(

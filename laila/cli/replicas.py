@@ -21,7 +21,7 @@ from laila.cli.replica_table import (
     verify_lines,
     version_lines,
 )
-from laila.cli.storages import named_stores, store_option
+from laila.cli.storages import named_stores, store_option, values_on_disk
 from laila.errors import BadConfig, ConditionFailed, Corrupt, MembershipBusy, NotFound, UnknownService
 from laila.node.settings import size
 from laila.replication.addresses import DEFAULT_STORE, NodesAddress, address_of, is_node, listed_replicas
@@ -255,7 +255,7 @@ def open_replicas(
     members = _members(named, "--store")
     application = listed_replicas(named)[1]
     trust, secret = credentials(arguments, members, restoring=restoring)
-    with command_policy(arguments) as policy:
+    with values_on_disk(), command_policy(arguments) as policy:
         client = open_client(
             members, secret=secret, policy=policy, timeout=arguments.timeout, create=restoring
         )

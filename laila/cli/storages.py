@@ -15,6 +15,7 @@ from laila.errors import BadConfig, NotFound
 
 if TYPE_CHECKING:
     from laila.pools.base import Pool
+    from laila.system.files.scratch import Scratch
     from laila.system.keyring import Secret
     from laila.tables.opening import Storage
 
@@ -25,6 +26,17 @@ STORAGE_HELP = (
 )
 _REDIS_SCHEMES = ("redis", "rediss", "unix")
 _LOCAL_KINDS = ("filesystem", "sqlite")
+
+
+@contextlib.contextmanager
+def values_on_disk() -> Iterator[Scratch]:
+    """Keep large values out of this command's memory, which it may share with a node. It is also a decorator."""
+    from laila.peering.limits import memory
+    from laila.system.files.scratch import Scratch
+
+    scratch = Scratch(max_in_memory=memory() // 4)
+    with scratch.in_use():
+        yield scratch
 
 
 def store_option(text: str = STORAGE_HELP) -> Option:

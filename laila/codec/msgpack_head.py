@@ -102,7 +102,7 @@ _FIXEXT = {0xD4: 3, 0xD5: 4, 0xD6: 6, 0xD7: 10, 0xD8: 18}
 _LENGTH = {0xC4: 1, 0xC5: 2, 0xC6: 4, 0xC7: 1, 0xC8: 2, 0xC9: 4, 0xD9: 1, 0xDA: 2, 0xDB: 4}
 
 
-def count_items(head: bytes, enough: int) -> int:
+def count_items(head: bytes | memoryview, enough: int) -> int:
     """Count the items in all containers of a valid head: elements of arrays, and keys and values of maps.
 
     Every token except the outermost is an item, so nesting does not matter. Counting stops above `enough`.
@@ -115,7 +115,7 @@ def count_items(head: bytes, enough: int) -> int:
     return total - 1
 
 
-def tokens(head: bytes) -> Iterator[tuple[int, int]]:
+def tokens(head: bytes | memoryview) -> Iterator[tuple[int, int]]:
     """Yield the number of tokens in each run, and the size of a string. Raises Corrupt for an invalid token."""
     position = 0
     size = len(head)
@@ -130,7 +130,7 @@ def tokens(head: bytes) -> Iterator[tuple[int, int]]:
             position += length
 
 
-def _token_size(head: bytes, position: int) -> int:
+def _token_size(head: bytes | memoryview, position: int) -> int:
     first = head[position]
     if first <= 0xBF:  # a short str; all other tokens below 0xC0 are in _RUN
         return 1 + (first & 0x1F)

@@ -12,7 +12,6 @@ from laila.system.files.mounts import mount_of
 from laila.system.spool import Spool
 
 _FILESYSTEM = "filesystem"
-_IN_MEMORY = ("tmpfs", "ramfs")
 
 
 def add_spools(config: NodeConfig, policy: Policy, replicated: Mapping[str, ServedReplica]) -> None:
@@ -38,6 +37,6 @@ def _in_state_directory(config: NodeConfig) -> Spool | None:
     """Return a spool in the state directory; None if that is in memory, or the ephemeral disk of a stateless node."""
     kinds = {pool.kind for pool in config.pools}
     is_stateless = not kinds.isdisjoint(SERVED_KINDS) and kinds.isdisjoint((_FILESYSTEM, REPLICATED))
-    if config.state_dir is None or is_stateless or mount_of(config.state_dir).fstype in _IN_MEMORY:
+    if config.state_dir is None or is_stateless or mount_of(config.state_dir).is_in_memory:
         return None
     return Spool(config.state_dir, config.limits.max_body)

@@ -31,7 +31,9 @@ from typing import Any, Final, NamedTuple
 import msgpack
 
 from laila import codec
-from laila.codec import Encoded
+from laila.codec import Buffer, Encoded
+from laila.codec.decoder import BYTEARRAY_BUFFER, BYTES_BUFFER, TypeTag
+from laila.codec.msgpack_head import check_bytes, pack
 from laila.codec.type_registry import outdated
 from laila.codec.unknown_fields import Rewrite
 from laila.errors import BadValue, Corrupt, EntryNotFound, Immutable, UnsupportedType
@@ -780,6 +782,38 @@ def with_payload_in_head(record: Encoded) -> Encoded:
     if not _is_payload_in_buffer(record):
         return record
     return Encoded(b"".join((record.head[:-1], record.buffers[-1])), record.buffers[:-1])
+
+
+def with_packed_payload(entry: Entry, packed: Buffer) -> Entry:
+    """Return an entry like this one, whose payload is the given msgpack. That is not copied, and must not change."""
+    head = entry.record.head
+    return Entry.from_record(entry.global_id, Encoded(head[: _header_fields(head)[1]] + _MOVED, (packed,)))
+
+
+def packed_payload(record: Encoded) -> memoryview | None:
+    """Return the msgpack of a payload that is too large for the head."""
+    return memoryview(record.buffers[-1]) if _is_payload_in_buffer(record) else None
+
+
+def with_bytes_payload(entry: Entry, data: Buffer) -> Entry:
+    """Return an entry like this one, whose payload is these bytes. They are not copied, and must not change."""
+    head = entry.record.head
+    record = Encoded(head[: _header_fields(head)[1]] + _reference_to(data, BYTES_BUFFER), (data,))
+    check_bytes(record.nbytes)
+    return Entry.from_record(entry.global_id, record)
+
+
+def bytes_payload(record: Encoded) -> tuple[str, memoryview] | None:
+    """Return the name of the type and the content of a payload that is large bytes or a large bytearray."""
+    if len(record.buffers) == 1:
+        for tag in (BYTES_BUFFER, BYTEARRAY_BUFFER):
+            if record.head[_header_fields(record.head)[1] :] == _reference_to(record.buffers[0], tag):
+                return tag.name, memoryview(record.buffers[0])
+    return None
+
+
+def _reference_to(only_buffer: Buffer, tag: TypeTag) -> bytes:
+    return pack([tag.packed, 0, codec.nbytes_of(only_buffer)])
 
 
 def lends_buffers(record: Encoded) -> bool:

@@ -24,8 +24,10 @@ from laila.errors import ArtifactCorrupt, RolledBack
 from laila.pools.table import ANY_VERSION, ARTIFACTS, StoredRow, Table
 from laila.stores import lineage
 from laila.stores.keys import SAMPLE, StoreKeys
+from laila.system import buffers
 from laila.system.files.durable_files import reported
 from laila.system.files.maps import map_file
+from laila.system.files.scratch import temporary_map
 from laila.system.identity import Identity
 from laila.system.keyring import Secret
 
@@ -160,11 +162,7 @@ def allocate(size: int) -> memoryview:
     """Return writable memory for a version. Raises StorageError."""
     if size <= IN_MEMORY:
         return memoryview(bytearray(size))
-    with reported("write a temporary file (TMPDIR)"), tempfile.TemporaryFile(prefix="laila-") as file:
-        for _ in range(0, size, IN_MEMORY):  # writing to a hole of a mapped file on a full disk raises SIGBUS
-            file.write(bytes(min(IN_MEMORY, size - file.tell())))
-        file.flush()
-        return memoryview(map_file(file.fileno(), size, shared=True))
+    return buffers.allocate(size) if buffers.spills(size) else memoryview(temporary_map(size))
 
 
 def verified(name: str, data: Buffer, trust: TrustSet | None) -> Artifact:
@@ -176,6 +174,8 @@ def verified(name: str, data: Buffer, trust: TrustSet | None) -> Artifact:
         raise ArtifactCorrupt("its row is damaged; remove it, and restore a backup", path=name)
     source = InputBuffer(memoryview(data), name)
     artifact = Artifact._from_buffer(source, trust)
+    if len(data) > IN_MEMORY:
+        artifact.check()  # it keeps the findings, and a later check would need a copy of each block
     source.make_readonly()  # a forked child would share a mapped file
     if (version := artifact.version) is not None and version.name != name:
         raise RolledBack(

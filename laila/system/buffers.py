@@ -1,7 +1,8 @@
 """Memory for large values. It is allocated and filled once, and copied only where two owners would share it.
 
 Large buffers are anonymous maps, because the kernel can use huge pages for them: several times fewer page faults than
-with a bytearray of the same size. Their memory goes back to the system as soon as they are freed.
+with a bytearray of the same size. Their memory goes back to the system as soon as they are freed. In a command,
+the largest ones are maps of temporary files instead (files/scratch.py).
 """
 
 from __future__ import annotations
@@ -10,12 +11,14 @@ import contextlib
 import mmap
 import os
 import weakref
-from collections.abc import Callable, Iterable, Iterator
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextvars import ContextVar
+from itertools import accumulate
 from typing import TypeVar
 
 from laila.codec import Buffer, Encoded, nbytes_of
-from laila.system.files.extents import BLOCK, Extent, view_of
+from laila.system.files.extents import BLOCK, THRESHOLD, Extent, view_of
 
 T = TypeVar("T")
 
@@ -29,6 +32,24 @@ _HUGE_PAGE = 2 << 20
 _HUGE_PAGES = getattr(mmap, "MADV_HUGEPAGE", None)
 _counts: ContextVar[Callable[[int | None], None] | None] = ContextVar("laila_counts", default=None)
 """The argument of the `counted` block around the caller."""
+_ALIGNMENT = 64
+_spill: Callable[[int], memoryview | None] | None = None
+
+
+@contextlib.contextmanager
+def spilling_to(spill: Callable[[int], memoryview | None]) -> Iterator[None]:
+    """In all threads, get buffers above `THRESHOLD` from this function. It may return None for ordinary memory."""
+    global _spill
+    before, _spill = _spill, spill
+    try:
+        yield
+    finally:
+        _spill = before
+
+
+def spills(size: int) -> bool:
+    """Whether a buffer of this size should be kept out of memory."""
+    return _spill is not None and size > THRESHOLD
 
 
 @contextlib.contextmanager
@@ -61,9 +82,11 @@ def counting() -> bool:
 
 
 def allocate(size: int) -> memoryview:
-    """Return `size` bytes of new, writable memory."""
+    """Return `size` bytes of new, writable memory. In a command, it may raise StorageError."""
     if size < MAP_FROM:
         return memoryview(bytearray(size))
+    if _spill is not None and size > THRESHOLD and (spilled := _spill(size)) is not None:
+        return spilled
     count(size)
     # Linux aligns only a map of whole huge pages. Filling one of almost 8 MiB took 2.6 times as long as one of 8.
     spare = -size % _HUGE_PAGE
@@ -74,6 +97,32 @@ def allocate(size: int) -> memoryview:
         with contextlib.suppress(OSError):  # a kernel without huge pages uses ordinary ones
             area.madvise(_HUGE_PAGES)
     return memoryview(area)[:size]
+
+
+def allocate_each(sizes: Sequence[int]) -> Iterator[memoryview]:
+    """Return an iterator over new buffers of these sizes. It raises nothing, since the large ones are allocated now.
+
+    A small one is allocated only in its turn, because that fills it with zeros. For all layers of a checkpoint at once,
+    that would take seconds.
+    """
+    if spills(sum(sizes)):
+        starts = list(accumulate((size + -size % _ALIGNMENT for size in sizes), initial=0))
+        whole = allocate(starts.pop())
+        return (whole[start : start + size] for start, size in zip(starts, sizes, strict=True))
+    large = deque(allocate(size) for size in sizes if size >= MAP_FROM)
+    return (large.popleft() if size >= MAP_FROM else allocate(size) for size in sizes)
+
+
+def joined(pieces: Sequence[Buffer]) -> bytes | memoryview:
+    """Return a copy of these pieces in one buffer."""
+    if _spill is None or not spills(size := sum(map(nbytes_of, pieces))):
+        return b"".join(pieces)
+    whole = allocate(size)
+    at = 0
+    for piece in pieces:
+        fill(whole[at:], memoryview(piece).cast("B"))
+        at += nbytes_of(piece)
+    return whole
 
 
 def count_small(size: int) -> None:
@@ -145,7 +194,8 @@ def fill(target: memoryview, source: memoryview) -> None:
     """Copy `source` to the beginning of `target`."""
     # Other threads can run only between two pieces, not within one.
     for at in range(0, source.nbytes, _PIECE):
-        target[at : at + _PIECE] = source[at : at + _PIECE]
+        piece = source[at : at + _PIECE]
+        target[at : at + len(piece)] = piece
 
 
 def chunks(pieces: Iterable[Buffer], size: int) -> Iterator[bytes | memoryview]:

@@ -24,7 +24,7 @@ from laila.codec import Buffer, nbytes_of
 from laila.errors import ProtocolError
 from laila.peering.wire.messages import Hello, Opcode
 from laila.system.activity import Activity
-from laila.system.buffers import MAP_FROM, MemoryReservation, allocate, uncounted
+from laila.system.buffers import MemoryReservation, allocate, allocate_each, uncounted
 from laila.system.files.extents import BLOCK, Extent
 
 HEADER = struct.Struct(">IBBHI")
@@ -264,7 +264,7 @@ class IncomingBody:
             self._begin_block()
             return
         with uncounted():  # the receive budget counts it, whichever thread gets here
-            self._mapped = deque(allocate(size) for size in self.sizes if size >= MAP_FROM)
+            self._memory = allocate_each(self.sizes)
         self._views: list[memoryview] = []
         self._begin_buffer()
 
@@ -273,16 +273,11 @@ class IncomingBody:
             self.sink.close()
 
     def _begin_buffer(self) -> None:
-        """Continue with the next buffer that is not empty.
-
-        A small one is allocated only now, because that fills it with zeros. For all layers of a checkpoint at once,
-        it would keep the link silent for seconds.
-        """
-        while len(self._views) < len(self.sizes):
-            size = self.sizes[len(self._views)]
-            self._unfilled = self._mapped.popleft() if size >= MAP_FROM else allocate(size)
-            self._views.append(self._unfilled)
-            if size:
+        """Continue with the next buffer that is not empty."""
+        for view in self._memory:
+            self._unfilled = view
+            self._views.append(view)
+            if view.nbytes:
                 return
         self.buffers = tuple(self._views)
 

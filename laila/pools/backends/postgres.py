@@ -659,7 +659,7 @@ class _Row(NamedTuple):
 
     @classmethod
     def of(cls, key: bytes, record: Encoded) -> _Row:
-        content = b"".join(pack(key, record))
+        content = buffers.joined(pack(key, record))
         name = indexed_name(key.decode(), record.head) or b""
         return cls(key, _id(key), hashlib.sha256(content).digest(), memoryview(content), name)
 

@@ -10,7 +10,8 @@ Rules
 - Each write and removal publishes its keys, separated by NUL, on the channel with the name of the hash.
 - A value in Redis is limited to 512 MiB: a larger entry is refused with LimitExceeded.
 - redis-py holds three copies of a value while it reads it. A script that sends pieces would save one, but for 128 MiB
-  it blocked the server seven times as long, and took 400 MiB more there.
+  it blocked the server seven times as long, and took 400 MiB more there. So only commands, whose memory
+  must not depend on a value, read it that way.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from functools import partial
 from typing import Any, ClassVar
 
 from laila.codec import Buffer, Encoded
-from laila.errors import LimitExceeded, StorageError
+from laila.errors import Busy, LimitExceeded, StorageError
 from laila.pools.backend import (
     Backend,
     Peek,
@@ -81,6 +82,12 @@ _BEGINNING = """
 local found = redis.call('HGET', KEYS[1], ARGV[1])
 return found and string.sub(found, 1, ARGV[2])
 """
+_SLICE = """
+local found = redis.call('HGET', KEYS[1], ARGV[1]) or ''
+return {#found, string.sub(found, 1, ARGV[2]), string.sub(found, ARGV[3] + 1, ARGV[3] + ARGV[4])}
+"""
+_SLICE_BYTES = 16 << 20  # the server copies the whole value for each slice
+_SLICED_READS = 5  # attempts, if others keep replacing the value
 _REASONS = {
     "OOM": "ENOSPC", "MISCONF": "EIO", "LOADING": "EBUSY", "BUSY": "EBUSY", "NOPERM": "EACCES", "NOAUTH": "EACCES",
     "WRONGPASS": "EACCES", "NOREPLICAS": "EROFS", "WRONGTYPE": "EEXIST",
@@ -247,7 +254,8 @@ class RedisBackend(Backend, Searchable, Served, Shared):
 
     def read(self, keys: Sequence[str]) -> list[Encoded | None]:
         encoded = encode_keys(self, keys)
-        values = (value for group in _groups(encoded) for value in self._values(group))
+        read_group = self._values_in_slices if buffers.spills(MAX_VALUE) else self._values
+        values = (value for group in _groups(encoded) for value in read_group(group))
         return [
             None if value is None else unpack(value, key, self._namespace.describe_entry(key))
             for key, value in zip(encoded, values, strict=True)
@@ -270,6 +278,34 @@ class RedisBackend(Backend, Searchable, Served, Shared):
                 buffers.fill(buffer, value)
                 values[at] = buffer
         return values
+
+    def _values_in_slices(self, keys: list[bytes]) -> list[Buffer | None]:
+        """Read one group for a command, which keeps large values in files. redis-py holds a whole reply in memory."""
+        sizes = self._each("read", "HSTRLEN", keys)
+        if not any(map(buffers.spills, sizes)):
+            return self._values(keys)
+        return [self._sliced(key) for key in keys]
+
+    def _sliced(self, key: bytes) -> Buffer | None:
+        for _ in range(_SLICED_READS):
+            size, prefix, _ = self._slice(key, 0, 0)
+            if not buffers.spills(size):
+                return self._values([key])[0]
+            whole = buffers.allocate(size)
+            for at in range(0, size, _SLICE_BYTES):
+                *version, piece = self._slice(key, at, _SLICE_BYTES)
+                if version != [size, prefix]:
+                    break
+                whole[at : at + len(piece)] = piece
+                del piece
+            else:
+                return whole
+        raise Busy(f"others keep replacing {self._namespace.describe_entry(key)}; try again")
+
+    def _slice(self, key: bytes, at: int, size: int) -> list[Any]:
+        """Return a value's size, its beginning with its checksum, and a part of it."""
+        command = ("EVAL", _SLICE, 1, self._hash, key, PREFIX_BYTES, at, size)
+        return list(self._execute("read", command).results[0])
 
     def peek(self, keys: Sequence[str]) -> list[Peek | None]:
         return peek_many(self._beginnings, encode_keys(self, keys))
@@ -384,8 +420,8 @@ def _groups(keys: list[bytes]) -> Iterator[list[bytes]]:
         yield keys[start : start + _GROUP]
 
 
-def _packed(key: bytes, record: Encoded) -> bytes:
-    value = b"".join(pack(key, record))
+def _packed(key: bytes, record: Encoded) -> bytes | memoryview:
+    value = buffers.joined(pack(key, record))
     if len(value) > MAX_VALUE:
         raise LimitExceeded(
             f"an entry of {len(value)} bytes exceeds Redis's limit of {MAX_VALUE}; store it in another kind of pool",
@@ -394,8 +430,8 @@ def _packed(key: bytes, record: Encoded) -> bytes:
     return value
 
 
-def _parts(values: dict[bytes, bytes]) -> Iterator[dict[bytes, bytes]]:
-    part: dict[bytes, bytes] = {}
+def _parts(values: dict[bytes, bytes | memoryview]) -> Iterator[dict[bytes, bytes | memoryview]]:
+    part: dict[bytes, bytes | memoryview] = {}
     size = 0
     for key, value in values.items():
         if part and size + len(value) > MAX_COMMAND_BYTES:

@@ -7,12 +7,13 @@ newest. Each replica moves a file that has lost to its quarantine.
 from __future__ import annotations
 
 import logging
+import os
 from collections import defaultdict
 from collections.abc import Sequence
 from pathlib import Path
 
 from laila.artifacts import Artifact
-from laila.errors import ArtifactError, BadValue
+from laila.errors import ArtifactError, BadValue, StorageError
 from laila.replication.admin import Admin
 from laila.replication.client import Batch, Client, Value
 from laila.replication.commands import FILE
@@ -20,6 +21,7 @@ from laila.replication.replica_table import ReplicaTable, name_of
 from laila.stores import rows
 from laila.stores.keys import StoreKeys
 from laila.stores.shared.certificate_file import CertificateFile
+from laila.system import buffers
 from laila.system.name_rules import check_name
 
 log = logging.getLogger("laila.stores.replicated")
@@ -102,8 +104,12 @@ def _needs_certificate(artifact: Artifact, keys: StoreKeys) -> bool:
 
 def _intact(name: str, path: Path) -> Artifact | None:
     try:
-        artifact = rows.verified(check_name("artifact", name), path.read_bytes(), None)
+        with path.open("rb") as file:
+            data = buffers.read(file.fileno(), os.fstat(file.fileno()).st_size)
+        artifact = rows.verified(check_name("artifact", name), data, None)
         artifact._require()
+    except StorageError:  # the fault of a temporary file, not of this one
+        raise
     except (ArtifactError, BadValue, OSError) as error:
         log.warning("%s is not part of the store: %s", path, error)
         return None

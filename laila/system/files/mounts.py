@@ -108,6 +108,11 @@ class Mount:
         return self.fstype in ONE_KERNEL
 
     @property
+    def is_in_memory(self) -> bool:
+        """Whether its files take memory instead of a disk."""
+        return self.fstype in ("tmpfs", "ramfs")
+
+    @property
     def identity(self) -> tuple[str, ...]:
         """A value that is equal for mounts of the same volume with the same options."""
         own = (self.device,) if self.one_kernel else ()

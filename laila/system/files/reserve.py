@@ -52,7 +52,7 @@ class Reserve:
             reached = os.fstat(descriptor).st_size
             try:
                 if size > reached:
-                    _allocate(descriptor, reached, size)
+                    allocate_blocks(descriptor, reached, size)
                 reached = size
             finally:
                 os.ftruncate(descriptor, reached)
@@ -73,7 +73,8 @@ class Reserve:
                 self.resize(0 if size is None else max(0, present - size))
 
 
-def _allocate(descriptor: int, start: int, end: int) -> None:
+def allocate_blocks(descriptor: int, start: int, end: int) -> None:
+    """Make this range of a file take space on its disk. Raises OSError."""
     try:
         if hasattr(os, "posix_fallocate"):
             os.posix_fallocate(descriptor, start, end - start)

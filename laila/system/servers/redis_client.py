@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("laila.redis")
 
-Command = Sequence[str | bytes | int | float]
+Command = Sequence[str | bytes | memoryview | int | float]
 
 MAX_CONNECTIONS = 2**31
 """The limit on connections that redis-py is given.
