@@ -44,7 +44,7 @@ from laila.codec import Buffer, Encoded
 from laila.errors import BadValue, Corrupt, UntrustedSigner
 from laila.pools import record_format
 from laila.replication.addresses import is_application_name
-from laila.stores import rows
+from laila.system import buffers
 from laila.system.name_rules import is_name
 
 OnProgress = Callable[[int, int | None, int], None]
@@ -59,6 +59,7 @@ _APPLICATIONS = "applications/"
 _MAGIC = b"laila backup "
 _FIRST_LINE = _MAGIC + b"1\n"
 _HEADER = struct.Struct("<HQ32s")
+_SIZES = struct.Struct("<HQ")
 _ENTRY_HEADER = struct.Struct("<8sQd?HH")
 _ENTRY = "entry:"
 _RESERVED = "entry:#"
@@ -66,8 +67,11 @@ _HASHED = "entry:#sha256="
 _MAX_PLAIN_KEY = 500
 _ALIGNMENT = 64
 _PIECE = 2 << 20
+_BATCH = 256 << 10
+"""The bytes of small versions that are hashed and written, or read and hashed, at once."""
 _MAX_SUMMARY_SIZE = 64 << 20
 _SIGNATURE_SIZE = 64
+_TRUNCATED = "it ends before its signature"
 
 
 def no_progress(done: int, total: int | None, size: int) -> None:
@@ -123,6 +127,7 @@ class BackupWriter:
         self._write = write
         self._signer = signer
         self._hash = hashlib.sha256()
+        self._unwritten = bytearray()
         self._writers = set[tuple[str, str]]()
         self.summary = BackupSummary(store, signer.public_key.hex())
         self._append(_FIRST_LINE)
@@ -142,17 +147,26 @@ class BackupWriter:
     def withdraw_entry(self, key: bytes) -> None:
         self._add(_entry_name(key), hashlib.sha256().digest(), [])
 
-    def add_entry(self, key: bytes, record: Encoded, revision: int) -> None:
+    def add_entry(self, key: bytes, packed: Sequence[Buffer], revision: int) -> None:
+        """Append the pieces of a record that is packed with its key."""
         name = _entry_name(key)
         header = _ENTRY_HEADER.pack(b"LAILAENT", revision, self.summary.started, False, len(name), 0) + name
-        pieces = [header + bytes(-len(header) % _ALIGNMENT), *record_format.pack(key, record)]
-        digest = hashlib.sha256()
-        for piece in pieces:
+        header += bytes(-len(header) % _ALIGNMENT)
+        if len(packed) == 1 and type(packed[0]) is bytes:  # a store may have millions of these
+            version = header + packed[0]
+            self._append(
+                _HEADER.pack(len(name), len(version), hashlib.sha256(version).digest()) + name + version
+            )
+            self.summary.bytes += len(version)
+            return
+        digest = hashlib.sha256(header)
+        for piece in packed:
             digest.update(piece)
-        self._add(name, digest.digest(), pieces)
+        self._add(name, digest.digest(), [header, *packed])
 
     def finish(self) -> BackupSummary:
         """Append the summary. Without it, every reader refuses the backup."""
+        self._flush()
         self.summary.writers = sorted(map(list, self._writers))
         self.summary.sha256 = self._hash.hexdigest()
         self.summary.certificate = (self._signer.certificate or b"").hex()
@@ -170,49 +184,149 @@ class BackupWriter:
         self.summary.bytes += size
 
     def _append(self, data: Buffer) -> None:
+        self._unwritten += data
+        if len(self._unwritten) >= _BATCH:
+            self._flush()
+
+    def _flush(self) -> None:
+        data, self._unwritten = self._unwritten, bytearray()
         self._hash.update(data)
         self._write(data)
 
 
 def _entry_name(key: bytes) -> bytes:
-    name = _ENTRY.encode() + key
-    if len(key) > _MAX_PLAIN_KEY or name.startswith(_RESERVED.encode()):
+    if len(key) > _MAX_PLAIN_KEY or key[:1] == b"#":
         return (_HASHED + hashlib.sha256(key).hexdigest()).encode()
-    return name
+    return b"entry:" + key
 
 
-class VerifiedBackup:
-    """A backup in a file. The constructor reads and verifies all of it; `location` is for messages.
+class BackupReader:
+    """Reads a backup from a file or a pipe. `location` is for messages."""
 
-    Raises:
-        Corrupt: The file is not a backup, or is truncated or altered.
-        UntrustedSigner: It is intact, but `trust` does not include its signer.
-    """
+    def __init__(self, file: IO[bytes], location: str) -> None:
+        self._file = file
+        self._location = location
+        self._bytes_read = 0
+        self._hash = hashlib.sha256(_FIRST_LINE)
+
+    def verify(self, trust: TrustSet, progress: OnProgress = no_progress) -> BackupSummary:
+        """Read all of the backup, and return its summary.
+
+        Raises:
+            Corrupt: The file is not a backup, or is truncated or altered.
+            UntrustedSigner: It is intact, but `trust` does not include its signer.
+        """
+        self._check_format()
+        header, rest = self._read_versions(progress)
+        _, size, digest = _HEADER.unpack(header)
+        if any(digest) or size > _MAX_SUMMARY_SIZE:
+            raise self._damaged("its summary is missing")
+        rest += self._read(max(0, size + _SIGNATURE_SIZE - len(rest)))
+        return self._checked_summary(rest[:size], rest[size:], trust)
+
+    def _read_versions(self, progress: OnProgress) -> tuple[bytes, bytes]:
+        """Hash everything before the summary. Return the summary's header, and what was read beyond it."""
+        count = 0
+        data = b""
+        at = 0  # where the next header begins, which may be far beyond `data`
+        while True:
+            more = self._file.read(_BATCH)
+            if not more:
+                raise self._damaged(_TRUNCATED)
+            self._bytes_read += len(more)
+            data += more
+            last = len(data) - _HEADER.size
+            while at <= last:
+                name_size, size = _SIZES.unpack_from(data, at)
+                if not name_size:
+                    self._hash.update(data[:at])
+                    return data[at : at + _HEADER.size], data[at + _HEADER.size :]
+                at += _HEADER.size + name_size + size
+                count += 1
+            done = min(at, len(data))
+            self._hash.update(data[:done])
+            data = data[done:]
+            at -= done
+            progress(count, None, self._bytes_read)
+
+    def _check_format(self) -> None:
+        line = self._file.read(len(_FIRST_LINE))
+        if _FIRST_LINE.startswith(line):  # a truncated one fails at the next read
+            return
+        if line.startswith(_MAGIC):
+            raise Corrupt(
+                f"{self._location} has an unknown format: a newer version of laila wrote it, or a terminal altered "
+                "it; upgrade laila, or use another backup"
+            )
+        raise Corrupt(f"{self._location} is not a backup; name a file that `laila backup create` wrote")
+
+    def _checked_summary(self, data: bytes, end: bytes, trust: TrustSet) -> BackupSummary:
+        signature = end[:_SIGNATURE_SIZE]
+        try:
+            stated = json.loads(data)
+            summary = BackupSummary(
+                **{field.name: stated[field.name] for field in fields(BackupSummary) if field.name in stated}
+            )
+            key = raw_key(summary.signer)
+            certificate = bytes.fromhex(summary.certificate)
+        except (BadValue, ValueError, TypeError, RecursionError) as error:
+            raise self._damaged("its summary cannot be read") from error
+        if not verify_signature(key, signature, _FIRST_LINE + data):
+            raise self._damaged("its summary is not validly signed")
+        if summary.sha256 != self._hash.hexdigest() or end != signature or self._file.read(1):
+            raise self._damaged("its content does not match its signature")
+        if len(certificate) not in (0, _SIGNATURE_SIZE):
+            raise self._damaged("its signer's certificate is invalid")
+        if trust.trusts(key, certificate or None) is None:
+            signer = key.hex()
+            raise UntrustedSigner(
+                f"{self._location} was not signed under the current secret. Pass --trust {signer}, if `laila backup "
+                "create` printed this signer. Otherwise confirm it first, on the machine that has the old secret, with "
+                "`laila backup verify BACKUP --also-accept OLD_SECRET_FILE`",
+                path=self._location,
+                signer=signer,
+            )
+        return summary
+
+    def _read(self, size: int) -> bytes:
+        data = self._file.read(size)
+        self._bytes_read += len(data)
+        if len(data) < size:
+            raise self._damaged(_TRUNCATED)
+        return data
+
+    def _damaged(self, reason: str) -> Corrupt:
+        return Corrupt(
+            f"{self._location} is truncated or altered: {reason}; copy it again, or use another backup"
+        )
+
+
+class VerifiedBackup(BackupReader):
+    """A backup in a seekable file, with an index of its names. The constructor calls `verify`."""
 
     def __init__(
         self, file: IO[bytes], location: str, trust: TrustSet, progress: OnProgress = no_progress
     ) -> None:
-        self._file = file
-        self._location = location
-        self._bytes_read = 0
+        super().__init__(file, location)
         self._versions: dict[str, tuple[int, int, bytes]] = {}
         """The offset, size and SHA-256 of each name's version."""
         self.artifact_digests: dict[str, dict[str, bytes]] = {"": {}}
         """The digest of each artifact, by application and name. It has every application, even without artifacts."""
-        self._check_format()
-        hash = hashlib.sha256(_FIRST_LINE)
+        self.summary = self.verify(trust, progress)
+
+    def _read_versions(self, progress: OnProgress) -> tuple[bytes, bytes]:
         while True:
             header = self._read(_HEADER.size)
             name_size, size, digest = _HEADER.unpack(header)
             if not name_size:
-                break
+                return header, b""
             encoded = self._read(name_size)
-            hash.update(header + encoded)
+            self._hash.update(header + encoded)
             name = encoded.decode(errors="replace")
             offset = len(_FIRST_LINE) + self._bytes_read
             own_hash = hashlib.sha256()
             for _, piece in self._pieces(size):
-                hash.update(piece)
+                self._hash.update(piece)
                 own_hash.update(piece)
             if not size:
                 self._versions.pop(name, None)
@@ -223,9 +337,6 @@ class VerifiedBackup:
             if not own_name.startswith(_ENTRY) and "/" not in own_name:
                 digests[own_name] = digest
             progress(len(self._versions), None, self._bytes_read)
-        if any(digest) or size > _MAX_SUMMARY_SIZE:
-            raise self._damaged("its summary is missing")
-        self.summary = self._read_summary(size, hash.hexdigest(), trust)
 
     def artifacts(self, application: str = "") -> Iterator[tuple[str, memoryview]]:
         """Read a seekable file again, and yield the name and the file of each artifact. Raises Corrupt."""
@@ -255,65 +366,13 @@ class VerifiedBackup:
     def _read_again(self, name: str) -> memoryview:
         offset, size, sha256 = self._versions[name]
         self._file.seek(offset)
-        data = rows.allocate(size)
+        data = buffers.allocate(size)
         for at, piece in self._pieces(size):
             data[at : at + len(piece)] = piece
         if hashlib.sha256(data).digest() != sha256:
             raise self._damaged(f"{name!r} has changed since the file was verified")
         return data
 
-    def _check_format(self) -> None:
-        line = self._file.read(len(_FIRST_LINE))
-        if _FIRST_LINE.startswith(line):  # a truncated one fails at the next read
-            return
-        if line.startswith(_MAGIC):
-            raise Corrupt(
-                f"{self._location} has an unknown format: a newer version of laila wrote it, or a terminal altered "
-                "it; upgrade laila, or use another backup"
-            )
-        raise Corrupt(f"{self._location} is not a backup; name a file that `laila backup create` wrote")
-
-    def _read_summary(self, size: int, sha256: str, trust: TrustSet) -> BackupSummary:
-        data = self._read(size)
-        signature = self._read(_SIGNATURE_SIZE)
-        try:
-            stated = json.loads(data)
-            summary = BackupSummary(
-                **{field.name: stated[field.name] for field in fields(BackupSummary) if field.name in stated}
-            )
-            key = raw_key(summary.signer)
-            certificate = bytes.fromhex(summary.certificate)
-        except (BadValue, ValueError, TypeError, RecursionError) as error:
-            raise self._damaged("its summary cannot be read") from error
-        if not verify_signature(key, signature, _FIRST_LINE + data):
-            raise self._damaged("its summary is not validly signed")
-        if summary.sha256 != sha256 or self._file.read(1):
-            raise self._damaged("its content does not match its signature")
-        if len(certificate) not in (0, _SIGNATURE_SIZE):
-            raise self._damaged("its signer's certificate is invalid")
-        if trust.trusts(key, certificate or None) is None:
-            signer = key.hex()
-            raise UntrustedSigner(
-                f"{self._location} was not signed under the current secret. Pass --trust {signer}, if `laila backup "
-                "create` printed this signer. Otherwise confirm it first, on the machine that has the old secret, with "
-                "`laila backup verify BACKUP --also-accept OLD_SECRET_FILE`",
-                path=self._location,
-                signer=signer,
-            )
-        return summary
-
     def _pieces(self, size: int) -> Iterator[tuple[int, bytes]]:
         for at in range(0, size, _PIECE):
             yield at, self._read(min(_PIECE, size - at))
-
-    def _read(self, size: int) -> bytes:
-        data = self._file.read(size)
-        self._bytes_read += len(data)
-        if len(data) < size:
-            raise self._damaged("it ends before its signature")
-        return data
-
-    def _damaged(self, reason: str) -> Corrupt:
-        return Corrupt(
-            f"{self._location} is truncated or altered: {reason}; copy it again, or use another backup"
-        )

@@ -13,13 +13,14 @@ from laila.backup.archive import PLAIN_FILES, REMOVAL, backup_name
 from laila.backup.dump import Dump, is_entry
 from laila.backup.site import Site
 from laila.errors import BadConfig, Corrupt, LimitExceeded
+from laila.pools import record_format
 from laila.pools.base import Pool
 from laila.pools.table import ARTIFACTS, StoredRow, Table
 from laila.replication.addresses import is_application_name, is_node, joined_address
 from laila.replication.admin import revision_floor
 from laila.replication.client import Batch, Value
 from laila.replication.commands import FILE
-from laila.replication.pool import ENTRY, ReplicatedPool, record_of
+from laila.replication.pool import ENTRY, ReplicatedPool
 from laila.replication.protocol import ANY, SkipTo
 from laila.replication.replica_table import ROW, ReplicaTable, replica_key, table_key
 from laila.stores import rows
@@ -149,7 +150,7 @@ class ReplicaSite(TableSite):
 
     def __init__(self, pool: ReplicatedPool, trust: TrustSet, secret: Keyring | None) -> None:
         self._client = pool.backend.client
-        table = ReplicaTable(lambda: self._client, rows.allocate)
+        table = ReplicaTable(lambda: self._client)
         table.location = joined_address(sorted(self._client.transport.listed))
         super().__init__(table, pool, trust, secret)
         directories = [Path(address) for address in self._client.transport.listed if not is_node(address)]
@@ -161,19 +162,20 @@ class ReplicaSite(TableSite):
             dump.summary.missing[name] = (
                 "its file is not part of the store, because its signer is not trusted"
             )
-        with self._client.snapshot(rows.allocate) as (header, snapshot, renew):
+        with self._client.snapshot() as (header, snapshot, renew):
             dump.keep_alive = renew
             dump.summary.revision = header.revision
             dump.total = sum(header.totals.get(space, (0, 0))[0] for space in (ENTRY, FILE, ROW))
             for row in snapshot:
-                key = row.key.removeprefix(ENTRY).decode(errors="replace")
-                if row.key.startswith((FILE, ROW)):
+                space = row.key[:1]
+                if space in (FILE, ROW):
                     _export_row(dump, table_key(row.key), StoredRow("", row.summary or b"", row.value or b""))
-                elif row.key.startswith(ENTRY) and is_entry(key):
+                elif space == ENTRY and is_entry(name := row.key[1:].decode(errors="replace")):
+                    key = name.encode()
                     try:
-                        dump.add_entry(key, record_of(row), row.revision)
+                        dump.add_entry(key, record_format.with_key(row.value or b"", key, name), row.revision)
                     except Corrupt:
-                        dump.skip_damaged_entry(key)
+                        dump.skip_damaged_entry(name)
 
     def skip_revisions(self, revision: int) -> None:
         # The backup's store may have issued any number of revisions after it.

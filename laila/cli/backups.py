@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import IO, Any
 
 from laila.artifacts import TrustSet, default_identity
-from laila.backup.archive import UNSETTLED, BackupSummary, VerifiedBackup
+from laila.backup.archive import UNSETTLED, BackupReader, BackupSummary, VerifiedBackup, no_progress
 from laila.backup.dump import Dump
 from laila.backup.locations import (
     BackupFolder,
@@ -54,6 +54,7 @@ from laila.stores.shared import SharedArtifactStore
 from laila.stores.shared.certificate_file import store_directories
 from laila.stores.shared.store_directory import FORMAT, SUFFIX, names_in
 from laila.system.display.formatting import first_few, plain, size
+from laila.system.display.progress import on_terminal
 from laila.system.files.durable_files import reported
 from laila.system.keyring import command_keyring
 from laila.system.secret import is_known, read_secret
@@ -272,7 +273,7 @@ def _to_file(site: Site, trust: TrustSet, folder: BackupFolder, name: str) -> Ba
 
     Under a generated name, an incomplete backup would displace such a one later, with `--keep`.
     """
-    verify = partial(_verified, location=folder.location(name), trust=TrustSet([default_identity()]))
+    verify = partial(_verify, location=folder.location(name), trust=TrustSet([default_identity()]))
     with folder.create(name, verify) as write, ProgressBar("backing up") as bar:
         summary = _dump(site, trust, write, bar)
         if (
@@ -290,7 +291,7 @@ def _to_file(site: Site, trust: TrustSet, folder: BackupFolder, name: str) -> Ba
 
 
 def _dump(site: Site, trust: TrustSet, write: Callable[[Any], object], bar: ProgressBar) -> BackupSummary:
-    dump = Dump(site.id, site.keys.signer, trust, write, bar.update)
+    dump = Dump(site.id, site.keys.signer, trust, write, bar.update if on_terminal() else no_progress)
     site.export(dump)
     return dump.finish()
 
@@ -308,7 +309,7 @@ def _dump(site: Site, trust: TrustSet, write: Callable[[Any], object], bar: Prog
 def verify(arguments: argparse.Namespace) -> None:
     trust = _backup_signers(arguments)
     with _open_source(arguments.source, seekable=False) as (file, location):
-        result = _described(_verified(file, location, trust).summary, location)
+        result = _described(_verify(file, location, trust), location)
     print_result(arguments, result, "\n".join(_summary_lines("verified", result)))
 
 
@@ -335,7 +336,8 @@ def restore(arguments: argparse.Namespace) -> None:
     named_stores(arguments)  # report a mistake before the whole backup is read
     trust = _backup_signers(arguments)
     with _open_source(arguments.source, seekable=True) as (file, location):
-        backup = _verified(file, location, trust)
+        with ProgressBar("verifying") as bar:
+            backup = VerifiedBackup(file, location, trust, bar.update)
         with _open_site(arguments, restoring=True) as (site, readers), ProgressBar("restoring") as bar:
             counts = asdict(restore_backup(site, backup, readers, on_conflict, bar.update))
     result = _described(backup.summary, location) | counts
@@ -396,9 +398,9 @@ def _open_source(source: str, *, seekable: bool) -> Iterator[tuple[IO[bytes], st
             yield file, "standard input"
 
 
-def _verified(file: IO[bytes], location: str, trust: TrustSet) -> VerifiedBackup:
+def _verify(file: IO[bytes], location: str, trust: TrustSet) -> BackupSummary:
     with ProgressBar("verifying") as bar:
-        return VerifiedBackup(file, location, trust, bar.update)
+        return BackupReader(file, location).verify(trust, bar.update)
 
 
 def _described(summary: BackupSummary, location: str) -> dict[str, Any]:

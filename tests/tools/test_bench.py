@@ -136,7 +136,16 @@ def test_a_store_on_three_nodes_is_measured_whole(
     monkeypatch.setattr(
         replica_group,
         "SIZES",
-        Sizes(processes=2, array=1 << 20, large=1 << 20, capacity=200, missed=3, idle=0.01, settle=0),
+        Sizes(
+            processes=2,
+            array=1 << 20,
+            large=1 << 20,
+            capacity=200,
+            backed_up=20,
+            missed=3,
+            idle=0.01,
+            settle=0,
+        ),
     )
     numbers = replica_group.do(replace(plan(tmp_path), concurrent_seconds=0.01, names=20), works, "laila")
     tables = [table for work in works for table in replica_group.TABLES[work]]

@@ -25,7 +25,13 @@ from laila.replication.storage.table import (
 
 T = TypeVar("T")
 Page = Sequence[Sequence[Any]]
-"""Rows in the order of their keys. Each has the fields of a `Row`, and its checksum."""
+"""Rows in the order in which they are stored. Each has the fields of a `Row`, and its checksum.
+
+In the order of their keys, which are random, nearly every row would need a read of its own.
+"""
+_ROWS = f"SELECT {COLUMNS} FROM rows"  # noqa: S608
+_FIRST_ROWS = f"{_ROWS} ORDER BY rowid"
+_NEXT_ROWS = f"{_ROWS} WHERE rowid > (SELECT rowid FROM rows WHERE key = ?) ORDER BY rowid"  # noqa: S608
 
 _SALVAGE_ROWS = 200
 FOREIGN = -1
@@ -57,7 +63,7 @@ class Snapshot:
                 raise snapshot_ended() from None
 
     def page(self, after: bytes) -> Page:
-        """Return the rows after a key; none at the end. Rows that are missing are noticed there."""
+        """Return the rows after the one with this key; none at the end. Rows that are missing are noticed there."""
         return self.read(lambda reader: self._page(reader, after))
 
     def verify(self) -> None:
@@ -80,8 +86,8 @@ class Snapshot:
         rows = []
         size = 0
         hash = 0
-        query = f"SELECT {COLUMNS} FROM rows WHERE key > ? ORDER BY key"  # noqa: S608
-        for fields in reader.database.execute(query, (after,)):
+        execute = reader.database.execute
+        for fields in execute(_NEXT_ROWS, (after,)) if after else execute(_FIRST_ROWS):
             size += table.size_of(table.verified(fields))
             rows.append(fields)
             hash ^= fields[9]
@@ -151,7 +157,7 @@ def salvage(damaged: Path, path: Path) -> bool:
             writer = SnapshotWriter(path, reader.header, reader.sessions())
             with contextlib.ExitStack() as undo:
                 undo.callback(writer.discard)
-                rows = reader.database.execute(f"SELECT {COLUMNS} FROM rows NOT INDEXED")  # noqa: S608
+                rows = reader.database.execute(f"{_ROWS} NOT INDEXED")
                 while page := list(itertools.islice(rows, _SALVAGE_ROWS)):
                     writer.add([_salvaged(fields) for fields in page])
                 writer.finish()

@@ -20,8 +20,9 @@ import secrets
 import threading
 import time
 import urllib.request
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 from .replica_contender import LOCK_TTL, SERVERS, Place, ReplicaContender, Update
@@ -37,6 +38,8 @@ SECOND_NUMBER = b"\x10"  # the tag of varint field 2
 LOCK_KEY = 2  # LockResponse.key, of v3lock.proto
 KVS = 2  # RangeResponse.kvs, of etcd's api/etcdserverpb/rpc.proto
 VALUE = 5  # mvccpb.KeyValue.value
+BLOB = 3  # of SnapshotResponse
+MAX_OPERATIONS = 128  # in one transaction, by default
 SUCCEEDED = 2  # of TxnResponse
 REVISION = 3  # KeyValue.mod_revision
 TARGET_MOD = b"\x10\x02"  # field 2 of Compare, with its value
@@ -77,6 +80,23 @@ class Etcd(ReplicaContender):
     def get(self, name: str) -> bytes:
         value: bytes = self._read(name)[VALUE]
         return value
+
+    def put_many(self, values: Mapping[str, bytes]) -> None:
+        puts = [
+            field(SECOND, field(SECOND, field(FIRST, name.encode()) + field(SECOND, value)))
+            for name, value in values.items()
+        ]
+        for start in range(0, len(puts), MAX_OPERATIONS):
+            self.call_txn(b"".join(puts[start : start + MAX_OPERATIONS]))
+
+    def back_up(self, file: Path) -> None:
+        """Do what `etcdctl snapshot save` does, which the server's package lacks."""
+        snapshot = self._channel(self.leader()).unary_stream("/etcdserverpb.Maintenance/Snapshot")
+        with file.open("wb") as output:
+            for answer in snapshot(b""):
+                output.write(fields(answer)[BLOB])
+            output.flush()
+            os.fsync(output.fileno())
 
     def updates(self) -> Sequence[Update]:
         return [partial(self._update, max_pause=pause) for pause in (0.0, MAX_PAUSE)]

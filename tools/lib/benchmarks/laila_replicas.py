@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import importlib.util
 import json
 import os
+import subprocess
 import sys
 import time
 import urllib.request
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
+from pathlib import Path
 from typing import Any
 
 import laila
@@ -16,6 +19,7 @@ import laila.locks
 import laila.pools
 
 from .replica_contender import LOCK_TTL, SERVERS, Place, ReplicaContender, Update
+from .works import check
 
 STORE = "store"
 START_TIMEOUT = 60.0
@@ -60,6 +64,26 @@ class Laila(ReplicaContender):
     def get(self, name: str) -> bytes:
         value: bytes = laila.remember(name, pool=self.pool).data
         return value
+
+    def put_many(self, values: Mapping[str, bytes]) -> None:
+        entries = [laila.constant(value, nickname=name) for name, value in values.items()]
+        laila.memorize(entries, pool=self.pool).wait()
+
+    def back_up(self, file: Path) -> None:
+        self.run_backup_command("create", file)
+
+    def run_backup_command(self, action: str, file: Path) -> None:
+        """Run `laila backup create` or `restore`."""
+        if importlib.util.find_spec("laila.cli.backups"):
+            words = ["backup", action, *(f"--store={address}" for address in self.addresses)]
+        else:  # a build that is given with --against
+            words = ["replicas", action.replace("create", "backup")]
+            words += [f"--replica={address}" for address in self.addresses]
+        words += [str(file), "--secret-file", str(self.place.own(0) / "secret")]
+        done = subprocess.run(
+            [sys.executable, "-m", "laila.cli.main", *words], capture_output=True, text=True
+        )
+        check(done.returncode == 0, f"{action}: {done.stderr}")
 
     def updates(self) -> Sequence[Update]:
         def update(name: str, function: Callable[[bytes], bytes]) -> None:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 import os
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from pathlib import Path
@@ -18,11 +18,12 @@ from .facts import Facts
 
 SERVERS = 3
 SIZE = 1024  # bytes per value
+BATCH = 1000  # values that are written together to fill the servers
 LISTED = 11  # names that a listing finds
 LOCK_TTL = 10  # seconds
 LOCK_WORKS = ("handover", "standby", "watcher")  # of the group `locks`
 RATES = ("newkeys", "onekey", "counter", "reads", "sequential", "concurrent")
-SHARED_WORKS = (*RATES, "idle", "failover", "catchup")
+SHARED_WORKS = (*RATES, "idle", "failover", "catchup", "backup")
 ON_REQUEST = ("capacity", "verbs", "signed")
 OWN_WORKS = ("listing", "rebuild", "restore", "array", "large", *ON_REQUEST)  # only laila has these
 
@@ -45,6 +46,7 @@ class Sizes:
     array: int = 128 << 20  # bytes
     large: int = 1 << 30  # bytes
     capacity: int = 1_000_000  # entries
+    backed_up: int = 100_000  # entries
     missed: int = 400  # values
     idle: float = 3.0  # seconds
     crowd: int = 32  # processes that wait for one lock
@@ -128,6 +130,14 @@ class ReplicaContender(ABC):
     @abstractmethod
     def watch(self, prefix: str, existing: int) -> Iterator[object]:
         """Connect anew, and return the later changes of the `existing` names that have this prefix."""
+
+    @abstractmethod
+    def put_many(self, values: Mapping[str, bytes]) -> None:
+        """Store these values under their names, in few requests."""
+
+    @abstractmethod
+    def back_up(self, file: Path) -> None:
+        """Write a backup of all values, in this process or in a child that it waits for."""
 
     def put_without(self, lost: int) -> Callable[[str, bytes], None]:
         """Return a `put` that succeeds as soon as possible after this server is killed."""

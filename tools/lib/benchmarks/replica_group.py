@@ -5,14 +5,16 @@ All servers are real processes on loopback, with their files on the local disk. 
 - `newkeys`, `onekey`, `counter` and `reads`: eight processes. `sequential` and `concurrent`: one and 16 threads.
 - `idle`: the processor time of a server without requests.
 - `failover`: the pause after the leader is killed. `catchup`: the pause when a follower that has missed 400 values of
-  70 KB returns, and the other one is killed (all of these: replica_works.py).
+  70 KB returns, and the other one is killed.
+- `backup`: the processor time of a backup of 100,000 values of 100 bytes (all of these: replica_works.py).
 - `array`: a put and a get of 128 MiB, and the client's memory for that get.
 - `listing`, `rebuild` and `restore`, with `--names` entries; `large`: a value of 1 GiB (replica_scale.py).
 
 These run only when `--works` names them: `capacity`, a million entries; `verbs`, values of several sizes; and
 `signed`, artifacts.
 
-The bars that compare with `--against` are meant for commit ef8a0d6d, and those with etcd for Debian's 3.4.
+The bars that compare with `--against` are meant for commit ef8a0d6d, but those of `newkeys` and `onekey` for c1093c61.
+Those with etcd are meant for Debian's 3.4.
 """
 
 from __future__ import annotations
@@ -47,7 +49,7 @@ WORK_TIMEOUT = 3600.0  # seconds per batch of workloads; writing a million entri
 SIZES = Sizes()
 # Each batch shares its processes. Those that run once take long to fill.
 ONCE = (("listing", "rebuild", "restore"), ("large",), ("capacity",))
-BATCHES = (RATES, ("idle", "failover"), ("catchup",), ("array",), ("verbs", "signed"), *ONCE)
+BATCHES = (RATES, ("idle", "failover"), ("catchup",), ("backup",), ("array",), ("verbs", "signed"), *ONCE)
 
 
 def _rate(heading: str, metric: str) -> tuple[Table, ...]:
@@ -79,6 +81,12 @@ TABLES: dict[str, tuple[Table, ...]] = {
         Table(
             "a follower that missed 400 values of 70 KB forms a quorum",
             (("catchup.seconds", "seconds", ",.2f"),),
+        ),
+    ),
+    "backup": (
+        Table(
+            "a backup of 100,000 entries, with the servers' work",
+            (("backup.cpu", "processor seconds", ",.2f"),),
         ),
     ),
     "listing": (
@@ -153,6 +161,9 @@ BARS: tuple[Bar, ...] = (
     Bar("failover.pause", 1.0, older_build.NAME, at_most=True),
     Bar("catchup.seconds", 3, "etcd", at_most=True),
     Bar("failover.pause", 1.0, "etcd", at_most=True),
+    Bar("backup.cpu", 8, "etcd", at_most=True),
+    Bar("newkeys.rate", 1.0, older_build.NAME),
+    Bar("onekey.rate", 1.0, older_build.NAME),
     Bar("large.elections", 0, at_most=True),
     Bar("capacity.growth", 2, at_most=True),
 )

@@ -5,8 +5,6 @@ from __future__ import annotations
 import itertools
 import os
 import statistics
-import subprocess
-import sys
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -21,10 +19,9 @@ from laila.maif import create_maif
 from . import memory
 from .laila_replicas import Laila
 from .replica_cluster import Cluster
-from .replica_contender import LISTED, SERVERS, SIZE
+from .replica_contender import BATCH, LISTED, SERVERS, SIZE
 from .works import MIB, Numbers, check
 
-BATCH = 1000
 CATCH_UP_TIMEOUT = 1800.0
 VALUE_SIZES = {"1kb": SIZE, "1mib": MIB, "64mib": 64 * MIB}
 
@@ -53,8 +50,7 @@ def fill(cluster: Cluster, count: int) -> None:
     for first in range(cluster.filled, count, BATCH):
         numbers = range(first, min(first + BATCH, count))
         names = [f"{'few' if number < LISTED else 'many'}-{number}" for number in numbers]
-        entries = [laila.constant(os.urandom(SIZE), nickname=name) for name in names]
-        laila.memorize(entries, pool=client_of(cluster).pool).wait()
+        cluster.client.put_many({name: os.urandom(SIZE) for name in names})
     cluster.filled = max(cluster.filled, count)
 
 
@@ -93,16 +89,9 @@ def rebuild(cluster: Cluster) -> Numbers:
 def restore(cluster: Cluster) -> Numbers:
     """Time both commands, including their start. The restore goes into three blank nodes."""
     client = client_of(cluster)
-    place = cluster.place
 
     def run(action: str) -> float:
-        command = [sys.executable, "-m", "laila.cli.main", "backup", action, str(place.folder / "backup")]
-        command += [f"--store={address}" for address in client.addresses]
-        command += ["--secret-file", str(place.own(0) / "secret")]
-        begin = time.perf_counter()
-        done = subprocess.run(command, capture_output=True, text=True)
-        check(done.returncode == 0, f"{action}: {done.stderr}")
-        return time.perf_counter() - begin
+        return timed(partial(client.run_backup_command, action, cluster.place.folder / "backup"))
 
     fill(cluster, cluster.names)
     backing_up = run("create")

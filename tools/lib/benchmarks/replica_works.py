@@ -5,18 +5,20 @@ from __future__ import annotations
 import contextlib
 import itertools
 import os
+import resource
 import socket
 import threading
 import time
 from collections.abc import Callable
 
-from .replica_cluster import TIMEOUT, Cluster
-from .replica_contender import SERVERS, SIZE
+from .replica_cluster import TIMEOUT, Cluster, processor_time
+from .replica_contender import BATCH, SERVERS, SIZE
 from .replica_worker import count_of
 from .works import Numbers, check
 
 THREADS = 16
 MISSED_SIZE = 70_000  # bytes; just above what laila keeps in its log
+BACKED_UP_SIZE = 100  # bytes
 WARM_UP = 0.25  # the share of the measured time for which an operation runs first
 
 Operation = Callable[[int], object]
@@ -163,7 +165,27 @@ def at_once(operation: Operation, count: int, seconds: float) -> float:
     return sum(calls) / (max(ends) - begin)
 
 
+def backup(cluster: Cluster) -> Numbers:
+    """Return the processor time of one backup: that of the servers, and of the client or command with its start."""
+
+    def used() -> float:
+        children = resource.getrusage(resource.RUSAGE_CHILDREN)
+        return processor_time([os.getpid(), *cluster.pids.values()]) + children.ru_utime + children.ru_stime
+
+    count = cluster.sizes.backed_up
+    for first in range(0, count, BATCH):
+        numbers = range(first, min(first + BATCH, count))
+        cluster.client.put_many({f"entry-{number}": os.urandom(BACKED_UP_SIZE) for number in numbers})
+    cluster.await_quiet()
+    file = cluster.place.folder / "backup"
+    before = used()
+    cluster.client.back_up(file)
+    seconds = used() - before
+    check(file.stat().st_size > count * BACKED_UP_SIZE, "the backup is too small")
+    return {"backup.cpu": seconds}
+
+
 WORKS: dict[str, Callable[[Cluster], Numbers]] = {
     work.__name__: work
-    for work in (newkeys, onekey, counter, reads, sequential, concurrent, idle, failover, catchup)
+    for work in (newkeys, onekey, counter, reads, sequential, concurrent, idle, failover, catchup, backup)
 }
