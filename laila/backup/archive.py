@@ -1,6 +1,6 @@
 """The file format of a backup. It is written front to back, so it can go to a pipe.
 
-    "laila backup 1\\n"
+    "laila backup 2\\n"
     for each name:   size of the name u16, size of the version u64, its digest 32s, the name, the version
     at the end:      0 u16, size of the summary u64, 32 zero bytes, the summary, its signature 64s
 
@@ -13,11 +13,13 @@ named `entry:KEY`, or `entry:#sha256=HASH` if its key is long. Its digest is the
 An empty version withdraws the earlier one of its name. Other names that begin with `entry:#` are skipped. No artifact
 has a slash in its name, and these *rows* do. Their digest is their SHA-256 too.
 
+    entries/NUMBER     small entries of a snapshot: a msgpack array of keys and records, which lack key and checksum
     tasks/TASK         the signed claims, releases and results of a task, as a msgpack array
     removed/NAME       the `VersionSummary` of the last version of a removed artifact
     plain/NAME[/PART]  the ids of an artifact's earlier files without a lineage, separated by white space
 
-The artifacts and the rows of an application have the same names, after `applications/APPLICATION/`.
+The artifacts and the rows of an application have the same names, after `applications/APPLICATION/`. Format 1 is the
+same without `entries/`, and is read too.
 
 The summary is JSON with the SHA-256 of everything before it, so its one signature covers the entries and the list of
 names too. The signed message begins with the first line, so that nothing else that a trusted key has signed, such as an
@@ -36,6 +38,8 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import asdict, dataclass, field, fields
 from typing import IO
+
+import msgspec
 
 from laila.artifacts import Artifact, Signer, TrustSet
 from laila.artifacts.signing import verify_signature
@@ -57,7 +61,9 @@ REMOVAL = "removed/"
 PLAIN_FILES = "plain/"
 _APPLICATIONS = "applications/"
 _MAGIC = b"laila backup "
-_FIRST_LINE = _MAGIC + b"1\n"
+_FIRST_LINE = _MAGIC + b"2\n"
+_READABLE = (_MAGIC + b"1\n", _FIRST_LINE)
+_SMALL_ENTRIES = "entries/"
 _HEADER = struct.Struct("<HQ32s")
 _SIZES = struct.Struct("<HQ")
 _ENTRY_HEADER = struct.Struct("<8sQd?HH")
@@ -128,6 +134,7 @@ class BackupWriter:
         self._signer = signer
         self._hash = hashlib.sha256()
         self._unwritten = bytearray()
+        self._groups = 0
         self._writers = set[tuple[str, str]]()
         self.summary = BackupSummary(store, signer.public_key.hex())
         self._append(_FIRST_LINE)
@@ -147,22 +154,19 @@ class BackupWriter:
     def withdraw_entry(self, key: bytes) -> None:
         self._add(_entry_name(key), hashlib.sha256().digest(), [])
 
-    def add_entry(self, key: bytes, packed: Sequence[Buffer], revision: int) -> None:
-        """Append the pieces of a record that is packed with its key."""
+    def add_entry(self, key: bytes, record: Encoded, revision: int) -> None:
         name = _entry_name(key)
         header = _ENTRY_HEADER.pack(b"LAILAENT", revision, self.summary.started, False, len(name), 0) + name
-        header += bytes(-len(header) % _ALIGNMENT)
-        if len(packed) == 1 and type(packed[0]) is bytes:  # a store may have millions of these
-            version = header + packed[0]
-            self._append(
-                _HEADER.pack(len(name), len(version), hashlib.sha256(version).digest()) + name + version
-            )
-            self.summary.bytes += len(version)
-            return
-        digest = hashlib.sha256(header)
-        for piece in packed:
+        pieces = [header + bytes(-len(header) % _ALIGNMENT), *record_format.pack(key, record)]
+        digest = hashlib.sha256()
+        for piece in pieces:
             digest.update(piece)
-        self._add(name, digest.digest(), [header, *packed])
+        self._add(name, digest.digest(), pieces)
+
+    def add_small_entries(self, entries: list[tuple[str, bytes]]) -> None:
+        """Append keys and their records as replicas store them. They cannot be withdrawn."""
+        self._groups += 1
+        self.add_row(f"{_SMALL_ENTRIES}{self._groups}", msgspec.msgpack.encode(entries))
 
     def finish(self) -> BackupSummary:
         """Append the summary. Without it, every reader refuses the backup."""
@@ -195,9 +199,10 @@ class BackupWriter:
 
 
 def _entry_name(key: bytes) -> bytes:
-    if len(key) > _MAX_PLAIN_KEY or key[:1] == b"#":
+    name = _ENTRY.encode() + key
+    if len(key) > _MAX_PLAIN_KEY or name.startswith(_RESERVED.encode()):
         return (_HASHED + hashlib.sha256(key).hexdigest()).encode()
-    return b"entry:" + key
+    return name
 
 
 class BackupReader:
@@ -207,7 +212,8 @@ class BackupReader:
         self._file = file
         self._location = location
         self._bytes_read = 0
-        self._hash = hashlib.sha256(_FIRST_LINE)
+        self._first_line = b""
+        self._hash = hashlib.sha256()
 
     def verify(self, trust: TrustSet, progress: OnProgress = no_progress) -> BackupSummary:
         """Read all of the backup, and return its summary.
@@ -251,7 +257,9 @@ class BackupReader:
 
     def _check_format(self) -> None:
         line = self._file.read(len(_FIRST_LINE))
-        if _FIRST_LINE.startswith(line):  # a truncated one fails at the next read
+        if any(known.startswith(line) for known in _READABLE):  # a truncated one fails at the next read
+            self._first_line = line
+            self._hash.update(line)
             return
         if line.startswith(_MAGIC):
             raise Corrupt(
@@ -271,7 +279,7 @@ class BackupReader:
             certificate = bytes.fromhex(summary.certificate)
         except (BadValue, ValueError, TypeError, RecursionError) as error:
             raise self._damaged("its summary cannot be read") from error
-        if not verify_signature(key, signature, _FIRST_LINE + data):
+        if not verify_signature(key, signature, self._first_line + data):
             raise self._damaged("its summary is not validly signed")
         if summary.sha256 != self._hash.hexdigest() or end != signature or self._file.read(1):
             raise self._damaged("its content does not match its signature")
@@ -355,13 +363,24 @@ class VerifiedBackup(BackupReader):
         """Read the file again, and yield the key and the record of each entry whose key is wanted."""
         for name in self._versions:
             plain = name.startswith(_ENTRY) and not name.startswith(_RESERVED)
-            if name.startswith(_HASHED) or (plain and wanted(name.removeprefix(_ENTRY))):
+            if name.startswith(_SMALL_ENTRIES):
+                yield from self._small_entries(name, wanted)
+            elif name.startswith(_HASHED) or (plain and wanted(name.removeprefix(_ENTRY))):
                 data = self._read_again(name)
                 size = _ENTRY_HEADER.size + sum(_ENTRY_HEADER.unpack_from(data)[4:])
                 payload = data[size + -size % _ALIGNMENT :]
                 key = name.removeprefix(_ENTRY).encode() if plain else record_format.packed_key(payload, name)
                 if plain or wanted(key.decode()):
                     yield key.decode(), record_format.unpack(payload, key, name)
+
+    def _small_entries(self, name: str, wanted: Callable[[str], bool]) -> Iterator[tuple[str, Encoded]]:
+        try:
+            entries = msgspec.msgpack.decode(self._read_again(name), type=list[tuple[str, bytes]])
+        except (msgspec.DecodeError, UnicodeError) as error:
+            raise self._damaged(f"{name!r} cannot be read") from error
+        for key, packed in entries:
+            if wanted(key):
+                yield key, record_format.unpack(packed, b"", name, crc=False)
 
     def _read_again(self, name: str) -> memoryview:
         offset, size, sha256 = self._versions[name]

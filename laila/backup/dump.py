@@ -24,7 +24,7 @@ from laila.backup.archive import (
 )
 from laila.backup.batches import batches
 from laila.backup.task_records import TaskRecords
-from laila.codec import Buffer
+from laila.codec import Buffer, Encoded
 from laila.errors import (
     ArtifactError,
     ArtifactNotFound,
@@ -34,7 +34,6 @@ from laila.errors import (
     RolledBack,
     UntrustedSigner,
 )
-from laila.pools import record_format
 from laila.pools.backend import Backend, Tagged
 from laila.pools.ids import EXPIRY, LOCK, MEMBERS, TABLE_ROW
 from laila.pools.table import with_tags
@@ -112,11 +111,16 @@ class Dump:
             self.summary.tasks += 1
         self._report()
 
-    def add_entry(self, key: bytes, packed: Sequence[Buffer], revision: int = 0) -> None:
-        """Add the pieces of a record that is packed with its key."""
-        self._writer.add_entry(key, packed, revision)
+    def add_entry(self, key: str, record: Encoded, revision: int = 0) -> None:
+        self._writer.add_entry(key.encode(), record, revision)
         self.summary.entries += 1
-        if self._progress is not no_progress:
+        self._report()
+
+    def add_small_entries(self, entries: list[tuple[str, bytes]]) -> None:
+        """Add keys and their records as replicas store them. A call for each would take most of a backup's time."""
+        if entries:
+            self._writer.add_small_entries(entries)
+            self.summary.entries += len(entries)
             self._report()
 
     def skip_damaged_entry(self, key: str) -> None:
@@ -173,7 +177,7 @@ class Dump:
                         self._writer.withdraw_entry(key.encode())
                         self.summary.entries -= 1
                     if tagged is not None:
-                        self.add_entry(key.encode(), record_format.pack(key.encode(), tagged[0]))
+                        self.add_entry(key, tagged[0])
                         saved[key] = tagged[1]
         except Corrupt:
             if len(keys) == 1:

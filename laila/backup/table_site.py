@@ -13,14 +13,14 @@ from laila.backup.archive import PLAIN_FILES, REMOVAL, backup_name
 from laila.backup.dump import Dump, is_entry
 from laila.backup.site import Site
 from laila.errors import BadConfig, Corrupt, LimitExceeded
-from laila.pools import record_format
 from laila.pools.base import Pool
+from laila.pools.record_format import is_bare_head
 from laila.pools.table import ARTIFACTS, StoredRow, Table
 from laila.replication.addresses import is_application_name, is_node, joined_address
 from laila.replication.admin import revision_floor
 from laila.replication.client import Batch, Value
-from laila.replication.commands import FILE
-from laila.replication.pool import ENTRY, ReplicatedPool
+from laila.replication.commands import FILE, Row
+from laila.replication.pool import ENTRY, ReplicatedPool, record_of
 from laila.replication.protocol import ANY, SkipTo
 from laila.replication.replica_table import ROW, ReplicaTable, replica_key, table_key
 from laila.stores import rows
@@ -34,6 +34,7 @@ from laila.system.keyring import Keyring
 from laila.tables.application_table import ApplicationTable, keys_in, split_application
 
 _TIMEOUT = 30.0
+_GROUP_BYTES = 256 << 10
 _REMOVED = "removed"
 _PLAIN = "plain"
 
@@ -166,16 +167,7 @@ class ReplicaSite(TableSite):
             dump.keep_alive = renew
             dump.summary.revision = header.revision
             dump.total = sum(header.totals.get(space, (0, 0))[0] for space in (ENTRY, FILE, ROW))
-            for row in snapshot:
-                space = row.key[:1]
-                if space in (FILE, ROW):
-                    _export_row(dump, table_key(row.key), StoredRow("", row.summary or b"", row.value or b""))
-                elif space == ENTRY and is_entry(name := row.key[1:].decode(errors="replace")):
-                    key = name.encode()
-                    try:
-                        dump.add_entry(key, record_format.with_key(row.value or b"", key, name), row.revision)
-                    except Corrupt:
-                        dump.skip_damaged_entry(name)
+            _export_snapshot(dump, snapshot)
 
     def skip_revisions(self, revision: int) -> None:
         # The backup's store may have issued any number of revisions after it.
@@ -189,6 +181,30 @@ class ReplicaSite(TableSite):
                 replica_key(key_of(name)), Value([artifact._file_bytes()]), summary=summary, replace=False
             )
         self._client.commit(batch)
+
+
+def _export_snapshot(dump: Dump, snapshot: Iterable[Row]) -> None:
+    small: list[tuple[str, bytes]] = []
+    size = 0
+    for row in snapshot:
+        space = row.key[:1]
+        value = row.value or b""
+        if space in (FILE, ROW):
+            _export_row(dump, table_key(row.key), StoredRow("", row.summary or b"", value))
+        elif space == ENTRY and is_entry(key := row.key[1:].decode(errors="replace")):
+            if type(value) is bytes and is_bare_head(value):
+                small.append((key, value))
+                size += len(key) + row.size
+            else:
+                try:
+                    dump.add_entry(key, record_of(row), row.revision)
+                except Corrupt:
+                    dump.skip_damaged_entry(key)
+        if size >= _GROUP_BYTES:
+            dump.add_small_entries(small)
+            small = []
+            size = 0
+    dump.add_small_entries(small)
 
 
 def _export_row(dump: Dump, key: str, row: StoredRow) -> None:

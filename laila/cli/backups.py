@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import IO, Any
 
 from laila.artifacts import TrustSet, default_identity
-from laila.backup.archive import UNSETTLED, BackupReader, BackupSummary, VerifiedBackup, no_progress
+from laila.backup.archive import UNSETTLED, BackupReader, BackupSummary, VerifiedBackup
 from laila.backup.dump import Dump
 from laila.backup.locations import (
     BackupFolder,
@@ -54,7 +54,6 @@ from laila.stores.shared import SharedArtifactStore
 from laila.stores.shared.certificate_file import store_directories
 from laila.stores.shared.store_directory import FORMAT, SUFFIX, names_in
 from laila.system.display.formatting import first_few, plain, size
-from laila.system.display.progress import on_terminal
 from laila.system.files.durable_files import reported
 from laila.system.keyring import command_keyring
 from laila.system.secret import is_known, read_secret
@@ -291,7 +290,7 @@ def _to_file(site: Site, trust: TrustSet, folder: BackupFolder, name: str) -> Ba
 
 
 def _dump(site: Site, trust: TrustSet, write: Callable[[Any], object], bar: ProgressBar) -> BackupSummary:
-    dump = Dump(site.id, site.keys.signer, trust, write, bar.update if on_terminal() else no_progress)
+    dump = Dump(site.id, site.keys.signer, trust, write, bar.update)
     site.export(dump)
     return dump.finish()
 

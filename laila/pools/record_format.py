@@ -38,7 +38,6 @@ _MAGIC = b"LAILAREC"
 _FORMAT = 1
 _FIXED = struct.Struct("<8sHHIIIQ")
 _START = struct.Struct("<8sHHI")
-_LENGTHS = struct.Struct("<IIQ")
 _CHECKED_FROM = _START.size  # the checksum covers what follows it
 PREFIX_BYTES = _FIXED.size
 """The first bytes of a file, which have its checksum and so change with its content."""
@@ -58,7 +57,7 @@ _BYTE_ESCAPES = [chr(byte) if byte in _PLAIN else f"={byte:02x}" for byte in ran
 def pack(key: bytes, record: Encoded, *, crc: bool = True) -> list[bytes | memoryview]:
     """Return the parts of a record's file. Without `crc`, its checksum is zero."""
     views = []
-    front = _LENGTHS.pack(len(key), len(record.buffers), len(record.head))
+    front = struct.pack("<IIQ", len(key), len(record.buffers), len(record.head))
     if record.buffers:
         views = [
             cast(memoryview, one) if isinstance(one, Extent) else memoryview(one) for one in record.buffers
@@ -75,17 +74,10 @@ def pack(key: bytes, record: Encoded, *, crc: bool = True) -> list[bytes | memor
     return [_START.pack(_MAGIC, _FORMAT, 0, _crc(pieces) if crc else 0), *pieces]
 
 
-def with_key(data: Buffer, key: bytes, path: str) -> list[bytes | memoryview]:
-    """Return the parts of the file for a record that was packed without a key and a checksum. Raises Corrupt."""
+def is_bare_head(data: bytes) -> bool:
+    """Return whether this is a record without buffers, a key and a checksum. That is faster than to `unpack` it."""
     size = len(data) - _FIXED.size
-    if (
-        type(data) is not bytes
-        or size < 0
-        or not data.startswith(_FIXED.pack(_MAGIC, _FORMAT, 0, 0, 0, 0, size))
-    ):
-        return pack(key, unpack(data, b"", path, crc=False))
-    checked = _LENGTHS.pack(len(key), 0, size) + key + data[_FIXED.size :]  # it has no buffers to align
-    return [_START.pack(_MAGIC, _FORMAT, 0, zlib.crc32(checked)) + checked]
+    return size >= 0 and data.startswith(_FIXED.pack(_MAGIC, _FORMAT, 0, 0, 0, 0, size))
 
 
 def _crc(pieces: Iterable[Buffer]) -> int:

@@ -51,6 +51,7 @@ def test_invalid_json_is_refused(end: str) -> None:
         packed(json.dumps(WIDE)[:-1] + end)
 
 
+@pytest.mark.thorough(but=["small"])
 @pytest.mark.parametrize("inner", ["", json.dumps(WIDE)[1:-1]], ids=["small", "large"])
 def test_the_limit_on_depth_is_that_of_entries(inner: str) -> None:
     def document(depth: int) -> str:

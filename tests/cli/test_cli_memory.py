@@ -19,7 +19,7 @@ import pytest
 import laila
 from laila.maif import create_maif
 from laila.system.files.mounts import mount_of
-from tests.locks.servers import DurablePostgresServer, RedisServer, running
+from tests.locks.servers import DurablePostgresServer, RedisServer, started
 from tests.node.replicated_nodes import address_of, configure, start
 from tests.pools.s3_server import shared_server
 from tests.support import forked
@@ -28,8 +28,8 @@ from tests.support.running_nodes import Nodes, environment
 
 pytestmark = [pytest.mark.real, pytest.mark.linux, pytest.mark.disk]
 
-SIZE = amount(40, 80) << 20
-"""A command must grow by less than this, so it cannot have held the value."""
+SIZE = amount(40, 60) << 20
+"""A command must grow by less than this, so it cannot have held the value. The S3 server swaps up to 64 MiB."""
 PROGRAM = """
 import pathlib, sys, laila.cli.backups, laila.cli.main
 for module in sys.argv.pop(1).split():
@@ -96,7 +96,9 @@ def store(shell: Shell, request: pytest.FixtureRequest) -> Iterator[str]:
     kind = request.param
     if kind in ("postgres", "redis"):
         shell.imports = "psycopg redis"
-        with running(DurablePostgresServer if kind == "postgres" else RedisServer) as server:
+        with contextlib.closing(
+            started(DurablePostgresServer if kind == "postgres" else RedisServer)
+        ) as server:
             yield server.url
     elif kind == "s3":
         shell.imports = "boto3"

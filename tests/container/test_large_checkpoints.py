@@ -94,8 +94,8 @@ def test_the_replicated_pool_and_a_member_that_catches_up(containers: list[Any])
         assert np.array_equal(beside_small_calls("get", get, reader, "cluster"), array)
     late.start()
     wait_until(lambda: late.exec_run(["laila", "health"]).exit_code == 0, "the third copy", 600)
-    for action in "verify", "scrub", "backup - >/dev/null":
-        done = late.exec_run(["sh", "-c", f"laila replicas {action}"])
+    for action in "replicas verify", "replicas scrub", "backup create - >/dev/null":
+        done = late.exec_run(["sh", "-c", f"laila {action}"])
         assert done.exit_code == 0, done.output
     for container in containers:
         require_within_limit(container)

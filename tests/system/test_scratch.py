@@ -14,14 +14,15 @@ from laila.system.files.mounts import mount_of
 from laila.system.files.scratch import Scratch
 
 pytestmark = pytest.mark.linux
+TMPFS = "/dev/shm"  # noqa: S108  # nothing is written there
 LARGE = THRESHOLD + 1
 
 
 def test_a_tmpfs_is_no_disk(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("TMPDIR", raising=False)
-    monkeypatch.setenv("LAILA_STATE_DIR", "/dev/shm")
-    assert Scratch(0).directory != "/dev/shm"
-    monkeypatch.setenv("TMPDIR", "/dev/shm")
+    monkeypatch.setenv("LAILA_STATE_DIR", TMPFS)
+    assert Scratch(0).directory != TMPFS
+    monkeypatch.setenv("TMPDIR", TMPFS)
     scratch = Scratch(max_in_memory=LARGE)
     with scratch.in_use():
         assert len(buffers.allocate(LARGE)) == len(scratch.collect([bytes(LARGE)])) == LARGE

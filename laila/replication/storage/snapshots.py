@@ -88,7 +88,7 @@ class Snapshot:
         hash = 0
         execute = reader.database.execute
         for fields in execute(_NEXT_ROWS, (after,)) if after else execute(_FIRST_ROWS):
-            size += table.size_of(table.verified(fields))
+            size += table.verified_size(fields)
             rows.append(fields)
             hash ^= fields[9]
             if size >= PAGE_BYTES:

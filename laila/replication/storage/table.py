@@ -26,6 +26,7 @@ from laila.system.files.durable_files import sync_file
 PAGE_BYTES = 2 << 20
 """The size at which an answer with many rows ends."""
 ROW_OVERHEAD = 150
+_WRONG_CHECKSUM = "a row does not match its checksum"
 CACHE_KIB = 16384
 
 # `held` marks a row that has expired while its anchor existed. It is this member's own note, and not replicated. SQLite
@@ -125,8 +126,16 @@ def checksum_of(fields: object) -> int:
 def verified(fields: Any) -> Row:
     """Return the row for the `COLUMNS` of a query. Its value is verified by whoever uses it. Raises TableDamaged."""
     if checksum_of(fields[:8]) != fields[9]:
-        raise TableDamaged("a row does not match its checksum")
+        raise TableDamaged(_WRONG_CHECKSUM)
     return Row._make(fields[:9])
+
+
+def verified_size(fields: Any) -> int:
+    """Check a row as `verified` does, and return about its `size_of`. This takes half the time of both."""
+    packed = pack(fields[:8])
+    if int.from_bytes(blake2b(packed, digest_size=8).digest(), signed=True) != fields[9]:
+        raise TableDamaged(_WRONG_CHECKSUM)
+    return ROW_OVERHEAD + len(packed) + len(fields[8] or b"")
 
 
 def size_of(row: Row) -> int:

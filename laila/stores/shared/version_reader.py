@@ -40,6 +40,7 @@ from laila.stores.rollback_guard import (
 from laila.stores.shared.cache import Cache
 from laila.stores.shared.store_directory import StoreDirectory
 from laila.stores.shared.store_locks import StoreLocks
+from laila.system import buffers
 from laila.system.files.durable_files import reported_unless_missing, storage_error, sync_directory
 from laila.system.files.revalidation import SMB
 from laila.system.name_rules import refuse_case_clash
@@ -88,7 +89,8 @@ class VersionReader:
     def load_once(self, name: str) -> Artifact:
         """Load the latest version in a single attempt that never waits. OSError is not converted."""
         path = self._directory.artifact(name)
-        if path.stat().st_size > READ_UP_TO:
+        size = path.stat().st_size
+        if size > READ_UP_TO and not buffers.spills(size):  # a command reads it into a temporary file
             # `Artifact.load` would map it, and truncating a mapped file on the volume kills this process.
             return self._load_from_cache(name, rehash=True)
         return self._load_from_volume(name)

@@ -60,7 +60,7 @@ class Scratch:
     """While this context lasts, the whole process keeps its large buffers in temporary files. Only commands use it.
 
     Attributes:
-        directory: Where the files are, or None if no local disk can be written.
+        directory: Where the files are, or None if no disk can be written.
         max_in_memory: The largest buffer that is kept in memory after all if it gets no file.
     """
 
@@ -114,7 +114,7 @@ class Scratch:
     def _no_disk(self) -> StorageError:
         return StorageError(
             f"a value of more than {self.max_in_memory:,} bytes needs a temporary file, and {tempfile.gettempdir()} is "
-            "not on a local disk; set TMPDIR to a directory that is, or allow this command more memory",
+            "in memory or read-only; set TMPDIR to a directory on a disk, or allow this command more memory",
             reason="ENOMEM",
             executed="no",
         )
@@ -143,14 +143,20 @@ def _release(area: mmap.mmap | None) -> None:
 
 
 def _directory_on_disk() -> str | None:
-    """Return TMPDIR, or else the first usual place that is on a local disk. In a container, /tmp often is in memory."""
+    """Return TMPDIR, or else the first usual place, unless it is in memory, as /tmp often is in a container."""
     if chosen := os.environ.get("TMPDIR"):
         candidates = [chosen]
     else:
         candidates = [os.environ.get("LAILA_STATE_DIR", ""), "/tmp", "/var/tmp"]  # noqa: S108  # files have no names
+    remote = None
     for directory in candidates:
         if os.access(directory, os.W_OK) and Path(directory).is_dir():
-            with contextlib.suppress(StorageError):
-                if (mount := mount_of(directory)).one_kernel and not mount.is_in_memory:
-                    return directory
-    return None
+            try:
+                mount = mount_of(directory)
+            except StorageError:  # there is no /proc
+                return directory
+            if not mount.one_kernel:  # an outage of its server would kill the command
+                remote = remote or directory
+            elif not mount.is_in_memory:
+                return directory
+    return remote

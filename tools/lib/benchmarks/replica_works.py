@@ -176,8 +176,9 @@ def backup(cluster: Cluster) -> Numbers:
     for first in range(0, count, BATCH):
         numbers = range(first, min(first + BATCH, count))
         cluster.client.put_many({f"entry-{number}": os.urandom(BACKED_UP_SIZE) for number in numbers})
-    cluster.await_quiet()
     file = cluster.place.folder / "backup"
+    cluster.client.back_up(file)  # it compiles the command's modules, and the servers finish their writing
+    cluster.await_quiet()
     before = used()
     cluster.client.back_up(file)
     seconds = used() - before
