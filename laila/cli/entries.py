@@ -268,6 +268,7 @@ def remember(arguments: argparse.Namespace) -> None:
 def _print_in_pieces(arguments: argparse.Namespace, record: Encoded) -> bool:
     """Print large bytes, a string or a value of JSON's types without decoding it whole. For others, return False."""
     pieces: Iterable[str]
+    kind: str | None
     if found := bytes_payload(record):
         kind, raw = found
         pieces = large_values.bytes_as_json(raw) if arguments.json else large_values.bytes_as_literal(raw)

@@ -15,6 +15,7 @@ from laila.errors import BadConfig
 if TYPE_CHECKING:
     from laila.peering.policy import Policy
 
+_MAX_ANSWER = 8 << 30
 IDENTITY_OPTION = option(
     "--identity-dir DIR",
     "connect with the key that `laila id DIR` created, for nodes that allow only certain ids "
@@ -41,7 +42,9 @@ def node_id(arguments: argparse.Namespace) -> None:
 
 def command_policy(arguments: argparse.Namespace) -> Policy:
     """Return the policy through which a command with `IDENTITY_OPTION` connects. Raises BadConfig."""
+    from laila.peering.limits import Limits
     from laila.peering.policy import Policy
+    from laila.system import buffers
     from laila.system.identity import KEY_FILE
 
     directory = arguments.identity_dir or os.environ.get("LAILA_IDENTITY_DIR") or None
@@ -49,4 +52,6 @@ def command_policy(arguments: argparse.Namespace) -> Policy:
         raise BadConfig(
             f"{directory} has no key that this user can read; create one with `laila id {shlex.quote(str(directory))}`"
         )
-    return Policy(name=f"laila-cli-{os.getpid()}", identity_dir=directory)
+    # The default depends on the memory, which an answer in a temporary file does not take.
+    limits = Limits(max_body=_MAX_ANSWER) if buffers.spills(_MAX_ANSWER) else Limits()
+    return Policy(name=f"laila-cli-{os.getpid()}", identity_dir=directory, limits=limits)

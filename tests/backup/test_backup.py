@@ -19,10 +19,11 @@ import laila
 from laila import ReplicatedPool, ReplicatedStore
 from laila.artifacts import Signer, TrustSet
 from laila.backup import restore as restoring
-from laila.backup.archive import VerifiedBackup, no_progress
+from laila.backup.archive import BackupReader, VerifiedBackup, no_progress
 from laila.backup.dump import Dump
 from laila.backup.restore import RestoreReport, restore_backup
 from laila.backup.table_site import ReplicaSite, TableSite
+from laila.codec import Buffer
 from laila.errors import ConditionFailed, Corrupt, LailaError, QuorumLost, UntrustedSigner
 from laila.pools import Pool, SqlitePool
 from laila.system.identity import Identity
@@ -167,10 +168,29 @@ def test_every_truncation_and_every_changed_byte_is_refused(old: Program) -> Non
     data = old.dump()
     for at in range(len(data)):
         for damaged in (data[:at], data[:at] + bytes([data[at] ^ 1]) + data[at + 1 :]):
-            with pytest.raises(Corrupt):
-                verified(damaged)
+            require_refused(damaged)
+    require_refused(data + b"\n")
+
+
+def require_refused(data: bytes) -> None:
     with pytest.raises(Corrupt):
-        verified(data + b"\n")
+        verified(data)
+    with pytest.raises(Corrupt):
+        BackupReader(io.BytesIO(data), "the backup").verify(TrustSet(secret=OLD_SECRET))
+
+
+def test_many_entries_take_few_writes(opened: Open) -> None:
+    old = opened("old")
+    old.pool.put_many([(f"key{number}", laila.constant(bytes(1000)).record) for number in range(1000)])
+    site = ReplicaSite(old.pool, old.trust, old.secret)
+    writes = list[Buffer]()
+    dump = Dump(site.id, Signer.of(Identity.ephemeral(), old.secret), old.trust, writes.append)
+    site.export(dump)
+    dump.finish()
+    assert len(writes) < 10
+    data = b"".join(writes)
+    assert BackupReader(io.BytesIO(data), "").verify(old.trust).entries == 1000
+    assert opened("new").restore(data).restored == 1000
 
 
 def test_text_that_a_trusted_program_has_saved_is_no_summary(old: Program, tmp_path: Path) -> None:

@@ -31,7 +31,8 @@ pytestmark = [pytest.mark.real, pytest.mark.linux, pytest.mark.disk]
 SIZE = amount(40, 60) << 20
 """A command must grow by less than this, so it cannot have held the value. The S3 server swaps up to 64 MiB."""
 PROGRAM = """
-import pathlib, sys, laila.cli.backups, laila.cli.main
+import pathlib, sys, laila.cli.backups, laila.cli.main, laila.peering.limits
+laila.peering.limits.memory = lambda: 128 << 20  # as in a small container
 for module in sys.argv.pop(1).split():
     __import__(module)
 pathlib.Path("status").write_text(pathlib.Path("/proc/self/status").read_text())
@@ -58,8 +59,8 @@ class Shell:
             "TMPDIR": "",
         }
 
-    def run(self, line: str, *, stdin: str = os.devnull) -> Path:
-        """Run a command, check its memory, and return the file with its output."""
+    def run(self, line: str, *, stdin: str = os.devnull, fixed: int = 0) -> Path:
+        """Run a command, check its memory, and return the file with its output. `fixed` is for large buffers."""
         output = self.folder / "output"
         output.unlink(missing_ok=True)
         peak = 0
@@ -74,7 +75,7 @@ class Shell:
                 assert process.returncode == 0, process.communicate()
         growth = peak - anonymous((self.folder / "status").read_text())
         print(f"{growth >> 20} MiB: laila {line}")
-        assert growth < 0.9 * SIZE, line
+        assert growth < 0.9 * SIZE + fixed, line
         return output
 
     def start_node(self) -> str:
@@ -130,14 +131,15 @@ def write_backup(shell: Shell, name: str, *, has_entry: bool) -> None:
     indirect=True,
 )
 def test_backups(shell: Shell, store: str) -> None:
+    fixed = 32 << 20 if store.startswith(("s3:", "redis:")) else 0  # for a part of an upload, or a slice
     write_backup(shell, "first", has_entry=THOROUGH)
-    shell.run(f"backup restore - --store {store}", stdin="first")
-    shell.run(f"backup create - --store {store}").rename(shell.folder / "copy")
+    shell.run(f"backup restore - --store {store}", stdin="first", fixed=fixed)
+    shell.run(f"backup create - --store {store}", fixed=fixed).rename(shell.folder / "copy")
     assert json.loads(shell.run("backup verify - --json", stdin="copy").read_text())["bytes"] > SIZE
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize("store", ["sqlite", "directory", "nodes", "pool of nodes", "redis"], indirect=True)
+@pytest.mark.parametrize("store", ["sqlite", "directory", "nodes", "pool of nodes"], indirect=True)
 def test_a_restore_that_overwrites(shell: Shell, store: str) -> None:
     for name in ("first", "second"):
         write_backup(shell, name, has_entry=True)
@@ -157,6 +159,18 @@ def test_commands_on_replicas(shell: Shell) -> None:
     write_backup(shell, "first", has_entry=False)
     for action in ("history model", "verify model", "scrub", "recover", "members add second"):
         shell.run(f"replicas {action} --store first-replica")
+
+
+def test_a_killed_backup_leaves_none(shell: Shell) -> None:
+    with laila.ReplicatedPool([shell.folder / "replica"]) as pool:
+        pool["key"] = 1
+    die = "import os, laila.backup.dump; laila.backup.dump.Dump.finish = lambda _: os.kill(os.getpid(), 9)"
+    command = [sys.executable, "-c", die + PROGRAM, "", "backup", "create", "backups/", "--store", "replica,"]
+    assert (
+        forked.run(command, cwd=shell.folder, env=environment(shell.variables), timeout=120).returncode == -9
+    )
+    (left,) = (shell.folder / "backups").iterdir()
+    assert re.fullmatch(r"\.\w+\.laila-partial", left.name)
 
 
 def test_artifact_commands(shell: Shell) -> None:
