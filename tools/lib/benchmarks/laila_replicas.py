@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import importlib.util
 import json
 import os
 import subprocess
@@ -74,7 +73,7 @@ class Laila(ReplicaContender):
 
     def run_backup_command(self, action: str, file: Path) -> None:
         """Run `laila backup create` or `restore`."""
-        if importlib.util.find_spec("laila.cli.backups"):
+        if (Path(laila.__file__).parent / "cli/backups.py").exists():
             words = ["backup", action, *(f"--store={address}" for address in self.addresses)]
         else:  # a build that is given with --against
             words = ["replicas", action.replace("create", "backup")]
