@@ -523,8 +523,8 @@ class FilesystemBackend(Backend, Searchable, Shared, GroupCommitting):
         prefix = self._unfinished()
         unfinished = {key: f"{prefix}{number:x}" for number, key in enumerate(batch)}
         try:
-            records = zip(unfinished.values(), batch.items(), strict=True)
-            write_records(records, self.path, fsync=syncfs_fd is None)
+            records = dict(zip(unfinished.values(), batch.items(), strict=True))
+            write_records(records, self.path, fsync=syncfs_fd is None, is_local=self._is_local)
             if syncfs_fd is not None:
                 syncfs.sync(syncfs_fd)
             with self._changing(exclusive=only_if is not None) as changes:

@@ -11,15 +11,18 @@ import fcntl
 import math
 import os
 import secrets
+import shutil
 import time
-from collections.abc import Iterable
+from collections.abc import Collection, Mapping
 from pathlib import Path
 from typing import BinaryIO
 
 from laila.codec import Encoded
-from laila.pools.record_format import pack, write_in_pieces
+from laila.pools.record_format import pack, packed_size, write_in_pieces
+from laila.system.concurrency import wait_until
 from laila.system.files.durable_files import (
     TEMPORARY,
+    closing,
     flush_drive,
     make_directory,
     refuse_links,
@@ -28,19 +31,27 @@ from laila.system.files.durable_files import (
     write_all,
 )
 from laila.system.files.extents import has_extents
+from laila.system.files.reserve import is_full
 
 _OPEN = 128  # files that are open at once
 _NEW = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
+_EXISTING = os.O_WRONLY | os.O_NOFOLLOW | os.O_CLOEXEC
+_LARGE = 1 << 20  # bytes of a record for which room is reserved
+_WRITERS = 64  # room is short if it does not suffice for this many such writes
+_TURN_TIMEOUT = 5.0  # seconds; a paused writer must not stop the others
 _ABANDONED = 3600.0  # seconds; where locks do not work, unfinished files this old belong to a dead writer
 
 
-def write_records(records: Iterable[tuple[str, tuple[bytes, Encoded]]], root: Path, *, fsync: bool) -> None:
+def write_records(
+    records: Mapping[str, tuple[bytes, Encoded]], root: Path, *, fsync: bool, is_local: bool
+) -> None:
     """Write new files, each with a path, a key and a record, and the group permissions of `root`. Raises OSError."""
+    reserved = _reserve(records) if is_local else ()
     files: list[int] = []
     sharing = True
     try:
-        for path, (key, record) in records:
-            files.append(os.open(path, _NEW, 0o666))
+        for path, (key, record) in records.items():
+            files.append(os.open(path, _EXISTING if path in reserved else _NEW, 0o666))
             sharing = sharing and share(files[-1], root)  # if the umask fits one file, it fits all
             if not record.buffers:
                 write_all(files[-1], b"".join(pack(key, record)))
@@ -56,6 +67,44 @@ def write_records(records: Iterable[tuple[str, tuple[bytes, Encoded]]], root: Pa
         for file in files:
             with contextlib.suppress(OSError):  # an earlier error is being raised
                 os.close(file)
+
+
+def _reserve(records: Mapping[str, tuple[bytes, Encoded]]) -> Collection[str]:
+    """If room is short, create the large files with their full size, and return their paths. Raises OSError.
+
+    Writers do so in turns. If each filled the disk with a part of its value, all would fail.
+    """
+    sizes = {path: packed_size(*item) for path, item in records.items() if item[1].nbytes >= _LARGE}
+    if not sizes or not hasattr(os, "posix_fallocate"):
+        return ()
+    directory = Path(next(iter(sizes))).parent
+    if shutil.disk_usage(directory).free > _WRITERS * sum(sizes.values()):
+        return ()
+    with closing(os.open(directory, os.O_RDONLY | os.O_CLOEXEC)) as turn:
+        with contextlib.suppress(
+            OSError
+        ):  # without its turn, a write is as safe, and only less likely to fit
+            wait_until(lambda: try_flock(turn, fcntl.LOCK_EX), _TURN_TIMEOUT, interval=0.005)
+        try:
+            for path, size in sizes.items():
+                _allocate(path, size)
+        except OSError:
+            for path in sizes:  # before the next writer's turn
+                Path(path).unlink(missing_ok=True)
+            raise
+        finally:
+            with contextlib.suppress(OSError):  # a forked child may have the descriptor too
+                fcntl.flock(turn, fcntl.LOCK_UN)
+    return sizes
+
+
+def _allocate(path: str, size: int) -> None:
+    with closing(os.open(path, _NEW, 0o666)) as descriptor:
+        try:
+            os.posix_fallocate(descriptor, 0, size)
+        except OSError as error:
+            if is_full(error):  # otherwise this file system cannot reserve room
+                raise
 
 
 def _finish(files: list[int], fsync: bool) -> None:

@@ -10,7 +10,9 @@ import os
 import shutil
 import subprocess
 import sys
+import threading
 import time
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
@@ -25,6 +27,7 @@ from laila.system.buffers import MAP_FROM
 from laila.system.files.format_file import FormatFile
 from tests.pools.durable_conformance import DurablePoolConformance
 from tests.pools.pool_conformance import content, record
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.disk]
 
@@ -256,3 +259,32 @@ def test_threads_begin_once_on_an_exchanged_disk(tmp_path: Path, monkeypatch: py
             list(threads.map(lambda number: pool.put(str(number), record()), range(4)))
         assert len(times) == 1
         assert len(pool) == 4
+
+
+@pytest.mark.linux
+def test_as_many_simultaneous_large_writes_are_stored_as_fit(
+    tmp_path: Path, mounts: Callable[..., None], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def meeting(descriptor: int, data: bytes, write_all=unfinished_files.write_all) -> None:
+        """Write once every writer has begun or failed."""
+        writing.add(threading.get_ident())
+        wait_until(lambda: len(writing) + len(refusals) >= 4)
+        write_all(descriptor, data)
+
+    def put(number: int) -> None:
+        try:
+            pool.put(f"k{number}", value)
+        except errors.StorageError as error:
+            refusals.append((error.reason, error.executed))
+
+    (disk := tmp_path / "disk").mkdir()
+    mounts("-t", "tmpfs", "-o", "size=8m", "tmpfs", disk)
+    value = record(os.urandom(3 << 20))
+    writing: set[int] = set()
+    refusals: list[tuple[str, str]] = []
+    with FilesystemPool(disk / "pool") as pool, ThreadPoolExecutor(4) as threads:
+        monkeypatch.setattr(unfinished_files, "write_all", meeting)
+        list(threads.map(put, range(4)))
+        assert len(writing) == 2, "the others are refused before they write anything"
+        assert refusals == [("ENOSPC", "no")] * 2
+        assert [content(pool.get(key)) for key in list(pool.keys())] == [content(value)] * 2
