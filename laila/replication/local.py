@@ -130,6 +130,9 @@ class LocalTransport:
                 self._checkpoint()
                 raise NotLeader(str(error)) from error
 
+    def send_ahead(self, request: Request) -> None:
+        """Send nothing, because there is no round trip to save."""
+
     def poll_leader(self, request: Request, done: Reply) -> None:
         """Send nothing, because the members run only during a call."""
 

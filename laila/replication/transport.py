@@ -4,10 +4,17 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 from laila.replication.member.host import Reply
 from laila.replication.protocol import Request
+
+
+class Attempt(NamedTuple):
+    """A request that is on its way. `answer` waits and raises like `to_leader`, and `abandon` cancels it."""
+
+    answer: Callable[[float], Any]
+    abandon: Callable[[], None]
 
 
 class Transport(Protocol):
@@ -23,6 +30,9 @@ class Transport(Protocol):
 
     def to_leader(self, request: Request, deadline: float) -> Any:
         """Make one attempt at a request. Raises NotLeader if another is worthwhile, before the monotonic deadline."""
+
+    def send_ahead(self, request: Request) -> Attempt | None:
+        """Begin an attempt at a request without blocking. Return None if none can be begun now."""
 
     def poll_leader(self, request: Request, done: Reply) -> Callable[[], None] | None:
         """Send a long poll without blocking. Return the function that cancels it, or None if none can be sent now.

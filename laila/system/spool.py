@@ -20,8 +20,10 @@ import sys
 import tempfile
 import threading
 import weakref
+from bisect import bisect_right
 from collections.abc import Callable, Iterable
 from functools import partial
+from itertools import accumulate
 from pathlib import Path
 from typing import ClassVar
 
@@ -141,6 +143,10 @@ class Placement:
         self.spool = spool
         # A call on several entries may take several reads, and needs room for their heads too.
         self._room = spool.threshold if records == 1 else spool.threshold // 4
+
+    def count_in_memory(self, sizes: Iterable[int]) -> int:
+        """Return how many of the next records, which have these sizes, will be in memory before the first file."""
+        return bisect_right(list(accumulate(sizes)), self._room)
 
     def in_file(self, size: int, open_file: Callable[[], Extent]) -> Extent | None:
         """Return what `open_file` does, or None if a record of this size belongs in memory. Raises OSError."""

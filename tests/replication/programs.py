@@ -19,6 +19,7 @@ from laila.replication.admin import Admin
 from laila.replication.client import Batch, Client, Value
 from laila.replication.commands import ABSENT, Row
 from laila.replication.protocol import Request
+from laila.replication.transport import Attempt
 from tests.replication.cluster import Cluster, Machine
 from tests.replication.invariants import Violation, require
 from tests.replication.scheduler import current_thread
@@ -39,9 +40,34 @@ class SimulatedTransport:
         self._target = cluster.leader() or cluster.machines[self.listed[0]]
 
     def to_leader(self, request: Request, deadline: float) -> Any:
+        return self._answer(
+            partial(self.to_member, self._target.advertised, replace(request, store=self.store), 0)
+        )
+
+    def send_ahead(self, request: Request) -> Attempt | None:
+        def answer() -> Any:
+            if not answers:
+                current_thread().wait(waiting.append)
+            if isinstance(answers[0], Exception):
+                raise answers[0]
+            return answers[0]
+
+        def arrived(outcome: Any) -> None:
+            answers.append(outcome)
+            if waiting:
+                waiting.pop()(None)
+
+        if self._slowness:
+            return None
+        answers: list[Any] = []
+        waiting: list[Callable[[Any], None]] = []
+        self._cluster.exchange(None, self._target, replace(request, store=self.store), arrived)
+        return Attempt(lambda deadline: self._answer(answer), lambda: None)
+
+    def _answer(self, wait: Callable[[], Any]) -> Any:
         cluster = self._cluster
         try:
-            return self.to_member(self._target.advertised, replace(request, store=self.store), 0)
+            return wait()
         except (NotLeader, LinkError, Busy, MixedReplicas) as error:
             latest = cluster.leader() if cluster.chance.random() < 0.7 else None  # it is not always found
             self._target = latest or cluster.chance.choice(list(cluster.machines.values()))

@@ -29,7 +29,7 @@ from blake3 import blake3
 
 from laila.lab.checkers import swaps
 from laila.lab.checkers.verdict import Verdict
-from laila.replication import client, timeouts
+from laila.replication import client, timeouts, window
 from laila.replication.admin import Admin
 from laila.replication.member import expiry, hedge, requests, retention, state_machine, transfers
 from laila.replication.protocol import ANY, OpenSnapshot
@@ -65,10 +65,11 @@ def small_limits(chance: random.Random) -> Iterator[None]:
             {
                 "MAX_INLINE_VALUE": INLINE,
                 "MAX_INLINE_OPERATIONS": choice((150, 1 << 19)),
-                "MIN_PIECE": piece // 4,
+                "MAX_WINDOW": 2 * piece,
             },
         ),
-        (transfers, {"MIN_PIECE": piece // 4, "MAX_PIECE": piece}),
+        (transfers, {"MAX_WINDOW": 2 * piece}),
+        (window, {"MIN_PIECE": piece // 4, "FULL_PIECE": piece, "MAX_WINDOW": 2 * piece}),
         (expiry, {"STEP_ROWS": 2}),
         (requests, {"PAGE_BYTES": page}),
         (snapshots, {"PAGE_BYTES": page}),

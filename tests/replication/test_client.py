@@ -32,6 +32,8 @@ class Leader(programs.SimulatedTransport):
             return True if self.now >= self._seconds else 0
         return True if isinstance(request, protocol.Upload) else (Status.COMMITTED, 1, 0)
 
+    def send_ahead(self, request: protocol.Request) -> None: ...
+
     def sleep(self, seconds: float) -> None:
         self.now += seconds
 

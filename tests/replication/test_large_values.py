@@ -14,9 +14,9 @@ from typing import Any
 import pytest
 
 from laila import Policy
-from laila.errors import BadValue, Corrupt, NotFound
+from laila.errors import BadValue, Busy, Corrupt, NotFound
 from laila.peering.verbs.long_poll import MAX_HOLD, LongPoll
-from laila.replication import client, protocol, timeouts
+from laila.replication import client, protocol, timeouts, window
 from laila.replication.member import retention
 from laila.replication.protocol import ANY
 from laila.replication.remote import OWN, RemoteTransport
@@ -90,6 +90,7 @@ def test_a_backup_does_not_take_a_change_of_leaders_for_damage(
     other = followers(world)[0]
     reader = connect(world)
     monkeypatch.setattr(reader.transport, "to_leader", to_leader)
+    monkeypatch.setattr(reader.transport, "send_ahead", lambda request: None)
     with pytest.raises(NotFound, match="try again"):
         world.run_program(back_up)
 
@@ -184,8 +185,9 @@ def test_the_last_piece_of_an_upload_has_the_time_for_verifying_the_value(
     allowances: list[float] = []
     writer = connect(world)
     monkeypatch.setattr(writer, "request", request)
+    monkeypatch.setattr(client, "MAX_WINDOW", 250_000)
     world.run_program(lambda: programs.put(writer, {b"ekey": bytes(300_000)}))
-    assert allowances[0] == 0 < allowances[-1]
+    assert allowances[0] == 0 < allowances[1]  # any piece of the last window may arrive last
 
 
 def test_a_node_keeps_its_caller_waiting_while_the_leader_has_time_left() -> None:
@@ -306,45 +308,69 @@ def test_at_most_one_piece_is_unsynced_and_none_of_a_complete_value(
     incoming = values.IncomingValue(store.temporary(), digest(b"abc"), 3)
     synced = [0]
     monkeypatch.setattr(values, "fdatasync", lambda descriptor: synced.append(os.fstat(descriptor).st_size))
-    for piece, durable in ((b"a", 0), (b"b", 1), (b"c", 3)):
-        store.append([(incoming, piece)])
+    for offset, (piece, durable) in enumerate(((b"a", 0), (b"b", 1), (b"c", 3))):
+        store.write([values.Piece(incoming, offset, piece)])
         assert synced[-1] == durable
 
 
-def upload_byte(world: Cluster, lease: bytes, offset: int) -> object:
-    piece = b"ab"[offset : offset + 1]
-    return world.ask(head(world), protocol.Upload(ANY, lease, digest(b"ab"), 2, offset, piece, False))
+def upload_byte(world: Cluster, offset: int, value: bytes = b"abc") -> object:
+    piece = value[offset : offset + 1]
+    return world.ask(
+        head(world), protocol.Upload(ANY, b"lease", digest(value), len(value), offset, piece, False)
+    )
 
 
-def test_only_one_piece_at_a_time_is_answered_before_it_is_written(
-    world: Cluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    def slow_write(incoming: values.IncomingValue, piece: bytes, write=values.IncomingValue.write) -> None:
-        current_thread().sleep(timeouts.ANSWER / 4)
-        write(incoming, piece)
-        written.append(bytes(piece))
+@pytest.mark.parametrize("order", [(0, 1, 2), (2, 1, 0), (1, 1, 2, 0), (0, 2, 0, 1)], ids=str)
+def test_the_pieces_of_an_upload_arrive_in_any_order(world: Cluster, order: tuple[int, ...]) -> None:
+    assert [upload_byte(world, offset) for offset in order] == [False] * (len(order) - 1) + [True]
+    assert member(head(world)).directory.values.read(digest(b"abc"), 0, 10) == b"abc"
 
-    written: list[bytes] = []
-    monkeypatch.setattr(values.IncomingValue, "write", slow_write)
-    assert (upload_byte(world, b"one", 0), written) == (False, [])
-    assert (upload_byte(world, b"one", 1), written) == (True, [b"a", b"b"])
-    written.clear()
-    assert (upload_byte(world, b"two", 0), written) == (False, [])
-    assert upload_byte(world, b"three", 0) is False
-    assert written
+
+def test_a_new_leader_does_not_take_the_rest_of_an_upload(world: Cluster) -> None:
+    assert isinstance(upload_byte(world, window.MAX_WINDOW + 1, bytes(2 * window.MAX_WINDOW)), NotFound)
+    assert not list(head(world).disk.metadata.glob("incoming/*"))
+
+
+def test_an_upload_has_a_limited_number_of_gaps_and_of_incomplete_values(world: Cluster) -> None:
+    count = 2 * window.MAX_REQUESTS + 1
+    *taken, refused = (upload_byte(world, 1 + 2 * number, bytes(1000)) for number in range(count))
+    assert (set(taken), type(refused)) == ({False}, NotFound)
+    *taken, refused = (upload_byte(world, 0, bytes(2 + number)) for number in range(count - 1))
+    assert (set(taken), type(refused)) == ({False}, Busy)
 
 
 @pytest.mark.parametrize("world", [1], indirect=True)  # otherwise the leader hands over
-def test_the_next_piece_gets_the_error_of_one_that_was_answered(
+def test_a_piece_that_cannot_be_written_discards_its_value(
     world: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def full(incoming: values.IncomingValue, piece: bytes) -> None:
-        incoming.path.touch()
+    def full(descriptor: int, data: bytes) -> None:
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
+    assert upload_byte(world, 0) is False
     with monkeypatch.context() as patch:
-        patch.setattr(values.IncomingValue, "write", full)
-        assert upload_byte(world, b"lease", 0) is False
-        assert upload_byte(world, b"lease", 1).reason == "ENOSPC"
+        patch.setattr(values, "write_all", full)
+        assert upload_byte(world, 1).reason == "ENOSPC"
     assert not list(head(world).disk.metadata.glob("incoming/*"))
-    assert [upload_byte(world, b"lease", offset) for offset in (0, 1)] == [False, True]
+    assert [upload_byte(world, offset) for offset in range(3)] == [False, False, True]
+
+
+def test_a_truncated_file_is_repaired(world: Cluster) -> None:
+    def truncate() -> None:
+        path = member(leader).directory.values.path(digest(value))
+        leader.disk.flipped.add(path.stat().st_ino)
+        os.truncate(path, len(value) - 1)
+
+    value = os.urandom(3 * len(LARGE))
+    write(world, {b"ekey": value})
+    world.until(world.has_converged, "not all have the value")
+    world.invariants.damaged_values.add(digest(value))
+    leader, victim = head(world), followers(world)[0]
+    truncate()
+    wipe(victim)
+    victim.start()
+    world.until(
+        lambda: all(one.directory.values.intact_size(digest(value)) for one in map(member, (leader, victim))),
+        "no repair",
+    )
+    truncate()
+    assert read(world, b"ekey") == value

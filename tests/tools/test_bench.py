@@ -145,6 +145,9 @@ def test_a_store_on_three_nodes_is_measured_whole(
             missed=3,
             idle=0.01,
             settle=0,
+            distant=4 << 20,
+            round_trip=0.01,
+            narrow=200_000,
         ),
     )
     numbers = replica_group.do(replace(plan(tmp_path), concurrent_seconds=0.01, names=20), works, "laila")

@@ -84,8 +84,7 @@ class ValueLease:
         spread: The values that a quorum of members has verified.
         progress: The bytes that it has received or verified.
         outcome: What the task in the background has returned; None before that has begun, and False while it runs.
-        upload: The file that is being received.
-        upload_error: Why a piece could not be written after its request was answered.
+        uploads: The files that are being received from a client, by their digest and size.
         snapshot: The open snapshot, for a lease of the kind `SNAPSHOT`.
         owner: The role of a snapshot's reader.
         reserved: The size of each value for which it was given room.
@@ -103,8 +102,7 @@ class ValueLease:
     spread: dict[bytes, int] = field(default_factory=dict)
     progress: int = 0
     outcome: Any = None
-    upload: IncomingValue | None = None
-    upload_error: Exception | None = None
+    uploads: dict[tuple[bytes, int], IncomingValue] = field(default_factory=dict)
     snapshot: Snapshot | None = None
     owner: int = 0
     reserved: dict[bytes, int] = field(default_factory=dict)
@@ -352,8 +350,8 @@ class Retention:
     def _release(self, lease: ValueLease) -> None:
         self._candidates.update(lease.values)
         lease.verified.clear()
-        if lease.upload is not None:
-            lease.upload.discard()
+        while lease.uploads:
+            lease.uploads.popitem()[1].discard()
         if lease in self.snapshots and lease.snapshot is not None:
             self.snapshots.remove(lease)
             lease.snapshot.close()

@@ -6,7 +6,7 @@ touch nothing but the files that they are given. Closing the member ends all of 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine, Generator, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Generator
 from functools import partial
 from typing import Any, TypeVar
 
@@ -51,33 +51,16 @@ class Tasks:
         result: T = await _Callback(partial(self._host.spawn, disk_errors()(job)))
         return result
 
-    async def ask(self, address: str, request: Request) -> Any:
-        """Return another member's answer. Raises a LailaError."""
-        return await _Callback(partial(self._host.send, address, request))
+    def ask(self, address: str, request: Request) -> Awaitable[Any]:
+        """Send a request to another member at once. Awaiting the result returns its answer, or raises a LailaError."""
+        return self.answer_of(partial(self._host.send, address, request))
 
-    async def answer_of(self, call: Callable[[Reply], object]) -> Any:
-        """Return what a function answers through the `Reply` that it gets, now or later."""
+    def answer_of(self, call: Callable[[Reply], object]) -> Awaitable[Any]:
+        """Call a function at once. Awaiting the result returns what it answers through the `Reply` that it gets."""
         answers: list[Any] = []
         waiting: list[Reply] = []
         call(lambda answer: waiting.pop()(answer) if waiting else answers.append(answer))
-        return await _Callback(lambda resume: resume(answers[0]) if answers else waiting.append(resume))
-
-    async def together(self, tasks: Sequence[Task[Any]]) -> list[Any]:
-        """Run tasks at once. Return the result or the error of each, in the order in which they have ended."""
-        outcomes: list[Any] = []
-
-        def begin(reply: Reply) -> None:
-            def ended(outcome: Any) -> None:
-                outcomes.append(outcome)
-                if len(outcomes) == len(tasks):
-                    reply(None)
-
-            for task in tasks:
-                self.start(task, ended)
-
-        if tasks:
-            await self.answer_of(begin)
-        return outcomes
+        return _Callback(lambda resume: resume(answers[0]) if answers else waiting.append(resume))
 
     async def until(self, condition: Callable[[], object], seconds: float) -> bool:
         """Wait for a condition, and return whether it holds. The table may be read then, and by the condition."""

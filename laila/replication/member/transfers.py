@@ -10,43 +10,34 @@ from __future__ import annotations
 import contextlib
 import logging
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from blake3 import blake3
 
-from laila.codec import Buffer
 from laila.errors import BadValue, Busy, Corrupt, LailaError, NotFound, StorageError
 from laila.replication import protocol, timeouts
 from laila.replication.commands import Row
 from laila.replication.member.host import Host
 from laila.replication.member.retention import DOWNLOAD, SNAPSHOT, WRITE, Retention, ValueLease
 from laila.replication.member.tasks import Tasks
-from laila.replication.protocol import MAX_PIECE, MAX_PIECES, Pieces
+from laila.replication.protocol import MAX_PIECES, Pieces
 from laila.replication.storage.directory import Directory
-from laila.replication.storage.values import IncomingValue
+from laila.replication.storage.values import IncomingValue, Piece
+from laila.replication.window import MAX_REQUESTS, MAX_WINDOW, Flight, Window
 from laila.system.files.durable_files import sync_directory
 
 log = logging.getLogger("laila.replication")
 
-MIN_PIECE = 64 << 10
-_FULL_PIECE = MAX_PIECE - MIN_PIECE
-"""The size of the largest piece.
-
-With the rest of its request, such a piece fits into two huge pages, which are much cheaper to allocate.
-"""
 LOST: Final = False
 NOT_HERE: Final = None
 """In place of a piece: the member needs that value too and has no intact copy; or it merely does not have it."""
 _VERIFY_BYTES = 64 << 20
 """The bytes of values after which one job of verifying ends."""
-
-
-def next_piece_size(size: int, seconds: float) -> int:
-    """Adapt the size of a piece to its link, where heartbeats and small writes queue behind it."""
-    return max(MIN_PIECE, size // 2) if seconds > 2 * timeouts.TICK else min(_FULL_PIECE, 4 * size)
+_MAX_OPEN = 2 * MAX_REQUESTS
+"""The most incomplete values of one upload, and the most gaps in each."""
 
 
 @dataclass(slots=True)
@@ -74,6 +65,14 @@ def no_copy(failures: Mapping[str, LailaError]) -> LailaError:
     return Corrupt(f"no member that answers has an intact copy of the value; start the others ({details})")
 
 
+class _Span(NamedTuple):
+    """The part of a value that is asked for."""
+
+    value: IncomingValue
+    offset: int
+    size: int
+
+
 class Transfers:
     """The large values of one member while they move. `spare` returns the bytes that its disk may still take.
 
@@ -91,45 +90,40 @@ class Transfers:
         self._host = host
         self._spare = spare
         self.received = 0
-        self._writing_behind: bytes | None = None
-        """The lease whose piece is being written after its answer. Only one, because no link counts that memory."""
+        self._windows: dict[str, Window] = {}
 
     # -- for clients --
 
     async def upload(self, request: protocol.Upload) -> bool:
-        """Take the next piece of a client's value, and return whether the value is complete.
-
-        A piece before the last may be written after its answer, while the next one travels. That one gets its error.
-        """
-        if self._writing_behind == request.lease:
-            await self._tasks.until(lambda: self._writing_behind != request.lease, timeouts.ANSWER)
+        """Take a piece of a client's value, and return whether the value is complete. An error discards the value."""
         lease = self._retention.lease(WRITE, request.lease)
-        digest = request.digest
-        if lease.workers:  # as when the client has repeated a request
-            raise Busy("the previous piece is still being written")
-        incoming = lease.upload
-        if lease.verified.get(digest) == request.size:
-            return True
-        if not request.offset:
-            if incoming is not None:
+        key = request.digest, request.size
+
+        def is_free() -> bool:
+            return key not in lease.uploads or not lease.uploads[key].is_busy
+
+        with self._retention.working_for(lease, {}):
+            if not is_free() and not await self._tasks.until(is_free, timeouts.ANSWER):
+                raise Busy("another piece of the value is still being written")
+            if lease.verified.get(request.digest) == request.size:
+                return True
+            incoming = self._incoming(lease, request)
+            if request.offset + len(request.piece) <= incoming.received:
+                return False
+            incoming.is_busy = True
+            try:
+                if await self._write(lease, [Piece(incoming, request.offset, request.piece)]):
+                    raise BadValue(
+                        f"the bytes of the value {request.digest.hex()[:16]} do not match its digest"
+                    )
+            except BaseException:
+                lease.uploads.pop(key, None)
                 incoming.discard()
-            lease.upload_error = None
-            incoming = IncomingValue(self._values.temporary(), digest, request.size)
-            lease.upload = incoming
-        elif (error := lease.upload_error) is not None:
-            lease.upload_error = None
-            raise error
-        elif incoming is None or (incoming.digest, incoming.size) != (digest, request.size):
-            raise NotFound("the upload was interrupted; send the value again")
-        if request.offset + len(request.piece) <= incoming.received:
-            return False
-        appending = self._append(lease, incoming, request)
-        if self._writing_behind is None and request.offset + len(request.piece) < request.size:
-            self._writing_behind = request.lease
-            self._tasks.start(appending, partial(self._written_behind, lease))
-            return False
-        await appending
-        return incoming.is_complete
+                raise
+            incoming.is_busy = False
+            if incoming.is_complete:
+                lease.uploads.pop(key, None)
+            return incoming.is_complete
 
     async def download(self, request: protocol.Download) -> Pieces:
         """Return a piece of a value, which is kept until its last piece has been read. Raises NotFound.
@@ -219,15 +213,10 @@ class Transfers:
             shortfall = Shortfall(await self.verify(lease, values))
             for source in sources:
                 lost = shortfall.lost if source == sources[0] else set()
-                # One half is written while the other travels.
-                wanted = list(shortfall.values.items())
-                halves = [dict(half) for half in (wanted[::2], wanted[1::2]) if half]
-                pulls = [self._pull(lease, source, half, lost, snapshot) for half in halves]
-                for outcome in await self._tasks.together(pulls):
-                    if isinstance(outcome, _Unanswered):
-                        shortfall.failures[source] = outcome.error
-                    elif outcome is not None:
-                        raise outcome
+                try:
+                    await self._pull(lease, source, shortfall.values, lost, snapshot)
+                except _Unanswered as unanswered:
+                    shortfall.failures[source] = unanswered.error
                 shortfall.values = {
                     digest: size for digest, size in shortfall.values.items() if digest not in lease.verified
                 }
@@ -274,76 +263,81 @@ class Transfers:
     def _store(self) -> str:
         return self._directory.identity.store
 
-    async def _append(self, lease: ValueLease, incoming: IncomingValue, request: protocol.Upload) -> None:
-        """Write a piece of an upload. An error discards the whole value."""
-        with self._retention.working_for(lease, {}):
-            try:
-                if request.offset != incoming.received:
-                    raise NotFound("the upload was interrupted; send the value again")
-                if await self._write(lease, [(incoming, request.piece)]):
-                    raise BadValue(
-                        f"the bytes of the value {request.digest.hex()[:16]} do not match its digest"
-                    )
-            except BaseException:
-                lease.upload = None
-                incoming.discard()
-                raise
-        if incoming.is_complete:
-            lease.upload = None
-
-    def _written_behind(self, lease: ValueLease, error: Exception | None) -> None:
-        self._writing_behind = None
-        lease.upload_error = error
+    def _incoming(self, lease: ValueLease, request: protocol.Upload) -> IncomingValue:
+        """Return the file for a piece of an upload. Whichever piece arrives first begins it."""
+        key = request.digest, request.size
+        incoming = lease.uploads.get(key) or IncomingValue(self._values.temporary(), *key)
+        # No client sends so far ahead, so another leader has answered the pieces in the gap.
+        gap = request.offset - incoming.received
+        if gap > MAX_WINDOW or (gap > 0 and len(incoming.ahead) >= _MAX_OPEN):
+            raise NotFound("the upload was interrupted; send the value again")
+        if key not in lease.uploads and len(lease.uploads) >= _MAX_OPEN:
+            raise Busy(f"this upload has {_MAX_OPEN} incomplete values; complete those first")
+        lease.uploads[key] = incoming
+        return incoming
 
     async def _pull(
         self, lease: ValueLease, source: str, values: Mapping[bytes, int], lost: set[bytes], snapshot: bytes
     ) -> None:
         """Pull what one source has, many small values at once. Add those that it has lost to `lost`."""
-        queue = deque(IncomingValue(self._values.temporary(), *value) for value in values.items())
-        batch = list[tuple[IncomingValue, int]]()
-        piece_size = 4 * MIN_PIECE
+        window = self._windows.setdefault(source, Window(self._host.now))
+        files = [IncomingValue(self._values.temporary(), *value) for value in values.items()]
+        queue = deque(_Span(file, 0, file.size) for file in files)
+        asked = deque[tuple[list[_Span], Flight, Awaitable[Any]]]()
         try:
-            while queue:
-                batch = _next_batch(queue, piece_size)
-                self.reserve(lease, {incoming.digest: incoming.size for incoming, _ in batch})
-                wanted = tuple((one.digest, one.size, one.received, size) for one, size in batch)
-                began = self._host.now()
-                pieces = await self._ask(source, protocol.Pull(self._store, wanted, snapshot))
-                piece_size = next_piece_size(piece_size, self._host.now() - began)
-                answered = [(incoming, piece) for (incoming, _), piece in zip(batch, pieces, strict=True)]
-                lost.update(incoming.digest for incoming, piece in answered if piece is LOST)
-                damaged = await self._write(lease, [pair for pair in answered if pair[1]])
-                for incoming, piece in answered:
-                    if piece and not incoming.is_complete:
-                        queue.appendleft(incoming)
-                    else:
-                        incoming.discard()
-                for incoming in damaged:
-                    if await self._ask(source, protocol.Inspect(self._store, incoming.digest, incoming.size)):
-                        lost.add(incoming.digest)
+            while True:
+                while window.has_room(len(asked)) and (batch := _next_batch(queue, window.piece_size)):
+                    self.reserve(lease, {span.value.digest: span.value.size for span in batch})
+                    wanted = tuple((one.digest, one.size, offset, size) for one, offset, size in batch)
+                    answer = self._tasks.ask(source, protocol.Pull(self._store, wanted, snapshot))
+                    asked.append((batch, window.send(sum(span.size for span in batch)), answer))
+                if not asked:
+                    return
+                batch, flight, answer = asked[0]
+                pieces = await _from_source(answer)
+                asked.popleft()
+                window.arrived(flight)
+                lost.update(await self._take(lease, source, batch, pieces))
         finally:
-            for incoming in [*(one for one, _ in batch), *(one for one in queue if one.received)]:
+            for _, flight, _ in asked:
+                window.abandon(flight)
+            for file in files:
+                file.discard()  # a complete one has another name by now
+
+    async def _take(self, lease: ValueLease, source: str, batch: list[_Span], answer: Pieces) -> list[bytes]:
+        """Write the pieces that a source has sent. Return the digests of the values that it has lost."""
+        lost = []
+        pieces = []
+        damaged = []
+        for (incoming, offset, size), data in zip(batch, answer, strict=True):
+            if incoming.is_discarded:
+                continue
+            if data is LOST:
+                lost.append(incoming.digest)
+            if not data:
                 incoming.discard()
+            elif len(data) == size:
+                pieces.append(Piece(incoming, offset, data))
+            else:
+                damaged.append(incoming)
+        for incoming in damaged + await self._write(lease, pieces):
+            incoming.discard()
+            inspect = protocol.Inspect(self._store, incoming.digest, incoming.size)
+            if await _from_source(self._tasks.ask(source, inspect)):
+                lost.append(incoming.digest)
+        return lost
 
-    async def _ask(self, source: str, request: protocol.Request) -> Any:
-        try:
-            return await self._tasks.ask(source, request)
-        except LailaError as error:
-            raise _Unanswered(error) from None
+    async def _write(self, lease: ValueLease, pieces: list[Piece]) -> list[IncomingValue]:
+        """Write pieces, and give the values that they complete to a lease. Return those that are damaged."""
 
-    async def _write(
-        self, lease: ValueLease, pieces: list[tuple[IncomingValue, Buffer]]
-    ) -> list[IncomingValue]:
-        """Append pieces, and give the values that they complete to a lease. Return those that are damaged."""
+        def write() -> list[IncomingValue]:
+            self._values.write(pieces)
+            return [piece.value for piece in pieces if piece.value.is_damaged()]
 
-        def write() -> list[bool]:
-            self._values.append(pieces)
-            return [not incoming.is_damaged() for incoming, _ in pieces]
-
-        intact = await self._tasks.run(write) if pieces else []
-        self._progress(lease, written := sum(len(piece) for _, piece in pieces))
+        damaged = await self._tasks.run(write) if pieces else []
+        self._progress(lease, written := sum(len(piece.data) for piece in pieces))
         lease.unwritten = max(0, lease.unwritten - written)
-        complete = [one for (one, _), good in zip(pieces, intact, strict=True) if good and one.is_complete]
+        complete = [one for one, _, _ in pieces if one.is_complete and one not in damaged]
         for incoming in complete:
             lease.values[incoming.digest] = incoming.size
             self._retention.add(incoming)
@@ -352,7 +346,7 @@ class Transfers:
             lease.verified.update(
                 (one.digest, one.size) for one in complete if self._values.inode(one.digest)
             )
-        return [incoming for (incoming, _), good in zip(pieces, intact, strict=True) if not good]
+        return damaged
 
     def _progress(self, lease: ValueLease, size: int) -> None:
         lease.progress += size
@@ -372,11 +366,22 @@ class _Unanswered(LailaError):
         self.error = error
 
 
-def _next_batch(queue: deque[IncomingValue], room: int) -> list[tuple[IncomingValue, int]]:
-    """Take values from the queue, each with the size of its next piece. Only the last one may stay incomplete."""
-    batch = list[tuple[IncomingValue, int]]()
+async def _from_source(answer: Awaitable[Any]) -> Any:
+    try:
+        return await answer
+    except LailaError as error:
+        raise _Unanswered(error) from None
+
+
+def _next_batch(queue: deque[_Span], room: int) -> list[_Span]:
+    """Take up to `room` bytes from what is left to ask for. Only the last value may have a rest."""
+    batch = list[_Span]()
     while queue and room > 0 and len(batch) < MAX_PIECES:
-        incoming = queue.popleft()
-        batch.append((incoming, max(1, min(room, incoming.size - incoming.received))))
-        room -= batch[-1][1]
+        incoming, offset, size = queue.popleft()
+        if incoming.is_discarded:
+            continue
+        if size > room:
+            queue.appendleft(_Span(incoming, offset + room, size - room))
+        batch.append(_Span(incoming, offset, max(1, min(room, size))))
+        room -= size
     return batch

@@ -9,6 +9,7 @@ import secrets
 import shutil
 from collections.abc import Iterable, Sequence
 from pathlib import Path
+from typing import NamedTuple
 
 from blake3 import blake3
 
@@ -24,6 +25,7 @@ from laila.system.files.durable_files import (
     fsync,
     open_shared,
     sync_directory,
+    write_all,
 )
 from laila.system.files.mounts import mount_of
 
@@ -34,37 +36,48 @@ _DAMAGE = (errno.ENOENT, errno.EIO, errno.ELOOP, errno.EISDIR, errno.EBADMSG)
 
 
 class IncomingValue:
-    """A value that arrives in order, piece by piece. One job at a time may use it. Its methods raise OSError."""
+    """A value whose pieces arrive in any order. One job at a time may use it. Its methods raise OSError.
+
+    Attributes:
+        received: The bytes before the first gap.
+        ahead: The end of each piece behind a gap, by its offset.
+        is_busy: Whether a piece of an upload is being written.
+    """
 
     def __init__(self, path: Path, digest: bytes, size: int) -> None:
         self.path = path
         self.digest = digest
         self.size = size
         self.received = 0
-        self._discarded = False
+        self.ahead: dict[int, int] = {}
+        self.is_busy = False
+        self.is_discarded = False
+        self._has_file = False
 
     @property
     def is_complete(self) -> bool:
         return self.received >= self.size
 
-    def write(self, piece: Buffer) -> None:
-        """Append a piece. The disk writes it while the next one travels, which then waits for that.
+    def write(self, offset: int, piece: Buffer) -> None:
+        """Write a piece. The disk takes it while the next one travels, which then waits for that.
 
         More unwritten data could delay an fsync of the log for long.
         """
-        flags = os.O_WRONLY | os.O_APPEND | os.O_CLOEXEC
-        with os.fdopen(
-            os.open(self.path, flags) if self.received else open_shared(self.path, flags), "ab"
-        ) as file:
-            if self.received:
-                fdatasync(file.fileno())
-            file.write(piece)
-            file.flush()
-            if self.received + len(piece) < self.size:
+        flags = os.O_WRONLY | os.O_CLOEXEC
+        exists, self._has_file = self._has_file, True
+        with closing(os.open(self.path, flags) if exists else open_shared(self.path, flags)) as descriptor:
+            if exists:
+                fdatasync(descriptor)
+            os.lseek(descriptor, offset, os.SEEK_SET)
+            write_all(descriptor, piece)
+            self.ahead[offset] = max(offset + len(piece), self.ahead.get(offset, 0))
+            for start in sorted(self.ahead):
+                if start <= self.received:
+                    self.received = max(self.received, self.ahead.pop(start))
+            if not self.is_complete:
                 # Linux begins to write the pages, and keeps them because they are not yet clean.
-                drop_cached(file.fileno(), self.received, len(piece))
-        self.received += len(piece)
-        if self._discarded:  # while this job was waiting to run
+                drop_cached(descriptor, offset, len(piece))
+        if self.is_discarded:  # while this job was waiting to run
             self.discard()
 
     def is_damaged(self) -> bool:
@@ -72,9 +85,16 @@ class IncomingValue:
         return self.is_complete and digest_of(self.path) != self.digest
 
     def discard(self) -> None:
-        self._discarded = True
-        with contextlib.suppress(OSError):
-            self.path.unlink()
+        self.is_discarded = True
+        if self._has_file:
+            with contextlib.suppress(OSError):
+                self.path.unlink()
+
+
+class Piece(NamedTuple):
+    value: IncomingValue
+    offset: int
+    data: Buffer
 
 
 class Values:
@@ -120,14 +140,14 @@ class Values:
             return size if digest_of(self.path(digest)) == digest else None
         return None
 
-    def append(self, pieces: Sequence[tuple[IncomingValue, Buffer]]) -> None:
-        """Write the next piece of each value, and make those durable that are complete then."""
+    def write(self, pieces: Sequence[Piece]) -> None:
+        """Write a piece of each value, and make those durable that are complete then."""
         with closing(os.open(self._incoming, os.O_RDONLY | os.O_CLOEXEC)) as directory:
-            for incoming, piece in pieces:
-                incoming.write(piece)
+            for incoming, offset, data in pieces:
+                incoming.write(offset, data)
             if _synced_at_once(directory, len(pieces)):
                 return
-        for incoming, _ in pieces:
+        for incoming, _, _ in pieces:
             if incoming.is_complete:
                 with closing(os.open(incoming.path, READING)) as descriptor:
                     fdatasync(descriptor)

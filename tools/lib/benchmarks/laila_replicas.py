@@ -17,6 +17,7 @@ import laila
 import laila.locks
 import laila.pools
 
+from . import slow_link
 from .replica_contender import LOCK_TTL, SERVERS, Place, ReplicaContender, Update
 from .works import check
 
@@ -29,7 +30,8 @@ class Laila(ReplicaContender):
 
     def __init__(self, place: Place) -> None:
         super().__init__(place)
-        self.addresses = [f"laila://127.0.0.1:{place.port(number)}/{STORE}" for number in range(SERVERS)]
+        self.host = slow_link.HOST if os.environ.get("BENCH_SLOW_LINK") else "127.0.0.1"
+        self.addresses = [f"laila://{self.host}:{place.port(number)}/{STORE}" for number in range(SERVERS)]
         self.pool: Any = None
 
     def serve(self, number: int) -> Sequence[str]:
@@ -41,13 +43,14 @@ class Laila(ReplicaContender):
         os.environ |= {
             "LAILA_NAME": f"bench{number}",
             "LAILA_LISTEN": f"127.0.0.1:{place.port(number)}",
+            "LAILA_ADVERTISE": f"{self.host}:{place.port(number)}",
             "LAILA_STATUS": f"127.0.0.1:{place.other(number)}",
             "LAILA_SECRET_FILE": str(secret),
             "LAILA_STATE_DIR": str(own / "state"),
             "LAILA_REPLICAS": f"{STORE}={own / 'data'}",
             "LAILA_LOG_LEVEL": "warning",
         }
-        if os.environ.get("BENCH_LOCKS"):
+        if os.environ.get("BENCH_NODE_POOL"):
             os.environ["LAILA_POOLS"] = f"cluster=replicated:{STORE}"
         return [sys.executable, "-m", "laila.cli.main", "node"]
 

@@ -98,7 +98,7 @@ def do(plan: Plan, works: tuple[str, ...], name: str) -> dict[str, Any]:
     """Run one workload once for one contender, with fresh lock files."""
     (work,) = works
     if work in LOCK_WORKS:
-        return on_servers(plan, works, name, CONTENDERS[name], BENCH_LOCKS="1")
+        return on_servers(plan, works, name, CONTENDERS[name], BENCH_NODE_POOL="1")
     seconds = plan.concurrent_seconds if work in CONTENDED else plan.seconds
     with plan.folder() as folder, contextlib.ExitStack() as stack:
         drivers = [

@@ -12,6 +12,7 @@ from functools import cached_property
 
 from .processes import Child
 from .replica_contender import SERVERS, Place, ReplicaContender, Sizes, load
+from .slow_link import SlowLink
 
 TIMEOUT = 120.0
 QUIET = 0.04  # the share of a core below which a server counts as idle
@@ -38,6 +39,7 @@ class Cluster:
         seconds: For how long each rate is measured.
         names: The number of entries for `listing`, `rebuild` and `restore`.
         filled: The number of entries that have been written for them.
+        link: With the variable BENCH_SLOW_LINK, what lies between any two of the servers and the client.
     """
 
     def __init__(self, name: str, place: Place, seconds: float, names: int, sizes: Sizes) -> None:
@@ -50,6 +52,7 @@ class Cluster:
         self.pids: dict[int, int] = {}
         self._servers: dict[int, Child] = {}
         self._workers: list[Child] = []
+        self.link = SlowLink(map(place.port, range(SERVERS)) if os.environ.get("BENCH_SLOW_LINK") else ())
 
     @cached_property
     def client(self) -> ReplicaContender:

@@ -24,8 +24,9 @@ LOCK_TTL = 10  # seconds
 LOCK_WORKS = ("handover", "standby", "watcher")  # of the group `locks`
 RATES = ("newkeys", "onekey", "counter", "reads", "sequential", "concurrent")
 SHARED_WORKS = (*RATES, "idle", "failover", "catchup", "backup")
-ON_REQUEST = ("capacity", "verbs", "signed")
-OWN_WORKS = ("listing", "rebuild", "restore", "array", "large", *ON_REQUEST)  # only laila has these
+ON_REQUEST = ("capacity", "verbs", "signed", "distant", "narrow")
+# Only laila has these.
+OWN_WORKS = ("listing", "rebuild", "restore", "array", "follower", "large", *ON_REQUEST)
 
 # Keyed by the name on the command line, in table order.
 CONTENDERS: dict[str, Facts] = {
@@ -55,6 +56,9 @@ class Sizes:
     watched: int = 1000  # entries
     watching: float = 20.0  # seconds; a multiple of the time for which a node holds a long poll
     settle: float = 4.0  # seconds for a node's checkpoint, before its memory and disk are measured
+    distant: int = 64 << 20  # bytes
+    round_trip: float = 0.2  # seconds
+    narrow: int = 1_000_000  # bytes per second
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,13 +8,14 @@ All servers are real processes on loopback, with their files on the local disk. 
   70 KB returns, and the other one is killed.
 - `backup`: the processor time of a backup of 100,000 values of 100 bytes (all of these: replica_works.py).
 - `array`: a put and a get of 128 MiB, and the client's memory for that get.
+- `follower`: such a put through the pool of a node that does not lead.
 - `listing`, `rebuild` and `restore`, with `--names` entries; `large`: a value of 1 GiB (replica_scale.py).
 
-These run only when `--works` names them: `capacity`, a million entries; `verbs`, values of several sizes; and
-`signed`, artifacts.
+These run only when `--works` names them: `capacity`, a million entries; `verbs`, values of several sizes;
+`signed`, artifacts; `distant`, 64 MiB with a round trip of 200 ms on every link; and `narrow`, links of 1 MB/s.
 
-The bars that compare with `--against` are meant for commit ef8a0d6d, but those of `newkeys` and `onekey` for c1093c61.
-Those with etcd are meant for Debian's 3.4.
+The bars that compare with `--against` are meant for commit ef8a0d6d, but those of `newkeys`, `onekey`, `follower`,
+`distant` and `narrow` for c1093c61. Those with etcd are meant for Debian's 3.4.
 """
 
 from __future__ import annotations
@@ -49,7 +50,23 @@ WORK_TIMEOUT = 3600.0  # seconds per batch of workloads; writing a million entri
 SIZES = Sizes()
 # Each batch shares its processes. Those that run once take long to fill.
 ONCE = (("listing", "rebuild", "restore"), ("large",), ("capacity",))
-BATCHES = (RATES, ("idle", "failover"), ("catchup",), ("backup",), ("array",), ("verbs", "signed"), *ONCE)
+BATCHES = (
+    RATES,
+    ("idle", "failover"),
+    ("catchup",),
+    ("backup",),
+    ("array",),
+    ("follower",),
+    ("distant",),
+    ("narrow",),
+    ("verbs", "signed"),
+    *ONCE,
+)
+VARIABLES = {
+    "follower": {"BENCH_NODE_POOL": "1"},
+    "distant": {"BENCH_SLOW_LINK": "1"},
+    "narrow": {"BENCH_SLOW_LINK": "1"},
+}
 
 
 def _rate(heading: str, metric: str) -> tuple[Table, ...]:
@@ -73,6 +90,33 @@ TABLES: dict[str, tuple[Table, ...]] = {
             "an array of 128 MiB", (("array.put", "put, MiB/s", ",.0f"), ("array.get", "get, MiB/s", ",.0f"))
         ),
         _own("the client's extra memory for that get", ("array.memory", "times the value", ".2f")),
+    ),
+    "follower": (
+        Table("an array of 128 MiB through a follower's pool", (("follower.put", "put, MiB/s", ",.0f"),)),
+        _own(
+            "what the busiest node writes to its disk for that", ("follower.writes", "times the value", ".2f")
+        ),
+    ),
+    "distant": (
+        Table(
+            "64 MiB with a round trip of 200 ms on every link, MB/s",
+            (
+                ("distant.put", "put", ",.2f"),
+                ("distant.get", "get", ",.2f"),
+                ("distant.catchup", "catch-up", ",.2f"),
+            ),
+        ),
+    ),
+    "narrow": tuple(
+        Table(
+            f"10 MB over links of 1 MB/s, {which}",
+            (
+                (f"narrow.{label}.put", "put, MB/s", ".2f"),
+                (f"narrow.{label}.get", "get, MB/s", ".2f"),
+                (f"narrow.{label}.slowest", "slowest small write, ms", ",.0f"),
+            ),
+        )
+        for label, which in (("near", "without latency"), ("far", "with a round trip of 200 ms"))
     ),
     "failover": (
         Table("the pause of writes after kill -9 of the leader", (("failover.pause", "ms", ",.0f"),)),
@@ -157,6 +201,12 @@ BARS: tuple[Bar, ...] = (
     Bar("array.put", 1.7, older_build.NAME),
     Bar("array.get", 2.0, older_build.NAME),
     Bar("array.memory", 1.1, at_most=True),
+    Bar("follower.put", 1.5, older_build.NAME),
+    Bar("follower.writes", 1.1, at_most=True),
+    Bar("distant.put", 20, older_build.NAME),
+    Bar("distant.get", 20, older_build.NAME),
+    Bar("distant.catchup", 20, older_build.NAME),
+    Bar("narrow.near.slowest", 1.25, older_build.NAME, at_most=True),
     Bar("idle.cpu", 1.0, older_build.NAME, at_most=True),
     Bar("failover.pause", 1.0, older_build.NAME, at_most=True),
     Bar("catchup.seconds", 3, "etcd", at_most=True),
@@ -195,7 +245,7 @@ def _version(program: str) -> str:
 
 def do(plan: Plan, works: tuple[str, ...], name: str) -> dict[str, Any]:
     """Run one batch of workloads once for one contender, with fresh servers."""
-    return on_servers(plan, works, name, CONTENDERS[name])
+    return on_servers(plan, works, name, CONTENDERS[name], **VARIABLES.get(works[0], {}))
 
 
 def on_servers(

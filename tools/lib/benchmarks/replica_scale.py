@@ -23,6 +23,7 @@ from .replica_contender import BATCH, LISTED, SERVERS, SIZE
 from .works import MIB, Numbers, check
 
 CATCH_UP_TIMEOUT = 1800.0
+SLOW_SAMPLE = 80  # round trips
 VALUE_SIZES = {"1kb": SIZE, "1mib": MIB, "64mib": 64 * MIB}
 
 
@@ -129,11 +130,100 @@ def array(cluster: Cluster) -> Numbers:
     }
 
 
+def follower(cluster: Cluster) -> Numbers:
+    """Write one array through the pool of a node that does not lead. Count what the nodes write to their disks."""
+
+    def written() -> list[int]:
+        cluster.await_quiet()
+        counters = (Path(f"/proc/{pid}/io").read_text().split() for pid in cluster.pids.values())
+        return [int(words[words.index("write_bytes:") + 1]) for words in counters]
+
+    number = ((client_of(cluster).leader() or 0) + 1) % SERVERS
+    entry = laila.constant(np.arange(cluster.sizes.array // 8), nickname="array")
+    with laila.Policy() as policy:
+        node = policy.peers[policy.add_peer(f"127.0.0.1:{cluster.place.port(number)}", cluster.place.secret)]
+        node.memorize(laila.constant(b"", nickname="first"), pool="cluster").wait()
+        before = written()
+        seconds = timed(lambda: node.memorize(entry, pool="cluster").wait())
+    most = max(now - earlier for now, earlier in zip(written(), before, strict=True))
+    return {
+        "follower.put": cluster.sizes.array / MIB / seconds,
+        "follower.writes": most / cluster.sizes.array,
+    }
+
+
+def distant(cluster: Cluster) -> Numbers:
+    """Put and get a value, and rebuild a member that needs it, with a long round trip between any two processes."""
+    client = client_of(cluster)
+    cluster.link.round_trip = cluster.sizes.round_trip
+    size = cluster.sizes.distant
+    sample = size // 32
+    if timed(partial(client.put, "distant", os.urandom(sample))) > SLOW_SAMPLE * cluster.sizes.round_trip:
+        size = 2 * sample  # this build would take many minutes, at the same rate
+    time.sleep(cluster.sizes.idle + cluster.sizes.settle)  # so that the sample gives no head start
+    value = os.urandom(size)
+    writing = timed(partial(client.put, "distant", value))
+    reading = timed(lambda: check(client.get("distant") == value, "get after put"))
+    return {
+        "distant.put": size / 1e6 / writing,
+        "distant.get": size / 1e6 / reading,
+        "distant.catchup": fetching_rate(cluster, size) / 1e6,
+    }
+
+
+def fetching_rate(cluster: Cluster, size: int) -> float:
+    """Give a follower an empty disk. Return its bytes per second, from its first file until one has `size`."""
+    victim = ((client_of(cluster).leader() or 0) + 1) % SERVERS
+    metadata = cluster.place.own(victim) / "data" / ".laila"
+    deadline = time.monotonic() + CATCH_UP_TIMEOUT
+
+    def sizes() -> list[int]:
+        return [path.stat().st_size for path in metadata.glob("values/*")]
+
+    def wait_until(condition: Callable[[], bool]) -> None:
+        while not condition():
+            check(time.monotonic() < deadline, "the node did not catch up in time")
+            time.sleep(0.02)
+
+    cluster.kill(victim, wipe=True)
+    cluster.start(victim)
+    wait_until(lambda: any(metadata.glob("incoming/*")) or any(sizes()))
+    seconds = timed(lambda: wait_until(lambda: max(sizes(), default=0) >= size))
+    return sum(sizes()) / seconds
+
+
+def narrow(cluster: Cluster) -> Numbers:
+    """Put and get what a narrow link carries in ten seconds, beside small writes. Then again with a long round trip."""
+    client = client_of(cluster)
+    size = 10 * cluster.sizes.narrow
+    cluster.link.rate = cluster.sizes.narrow
+    numbers = {}
+    for label, round_trip in (("near", 0.0), ("far", cluster.sizes.round_trip)):
+        cluster.link.round_trip = round_trip
+        time.sleep(cluster.sizes.idle + cluster.sizes.settle)
+        writing, behind_put = beside_small_writes(cluster, partial(client.put, label, os.urandom(size)))
+        reading, behind_get = beside_small_writes(cluster, partial(client.get, label))
+        numbers[f"narrow.{label}.put"] = size / 1e6 / writing
+        numbers[f"narrow.{label}.get"] = size / 1e6 / reading
+        numbers[f"narrow.{label}.slowest"] = 1000 * max(behind_put, behind_get)
+    return numbers
+
+
+def beside_small_writes(cluster: Cluster, operation: Callable[[], object]) -> tuple[float, float]:
+    """Return the seconds of an operation, and those of the slowest among ten small writes a second meanwhile."""
+    small = os.urandom(SIZE)
+    times = list[float]()
+    with ThreadPoolExecutor(1) as thread:
+        running = thread.submit(timed, operation)
+        while not (times and running.done()):
+            times.append(timed(partial(cluster.client.put, "small", small)))
+            time.sleep(0.1)
+    return running.result(), max(times)
+
+
 def large(cluster: Cluster) -> Numbers:
     """Write one large value, and ten small ones a second meanwhile. Count the terms that begin."""
     client = client_of(cluster)
-    small = os.urandom(SIZE)
-    times = list[float]()
     if client.leader() is None:
         return {}
 
@@ -142,16 +232,12 @@ def large(cluster: Cluster) -> Numbers:
 
     value = os.urandom(MIB) * (cluster.sizes.large // MIB)
     before = term()
-    with ThreadPoolExecutor(1) as thread:
-        writing = thread.submit(timed, partial(client.put, "large", value))
-        while not (times and writing.done()):
-            times.append(timed(partial(client.put, "small", small)))
-            time.sleep(0.1)
+    seconds, slowest = beside_small_writes(cluster, partial(client.put, "large", value))
     time.sleep(cluster.sizes.settle)  # the third member may still be fetching it
     return {
-        "large.seconds": writing.result(),
+        "large.seconds": seconds,
         "large.elections": term() - before,
-        "large.slowest": 1000 * max(times),
+        "large.slowest": 1000 * slowest,
     }
 
 
@@ -222,5 +308,6 @@ def signed(cluster: Cluster) -> Numbers:
 
 
 WORKS: dict[str, Callable[[Cluster], Numbers]] = {
-    work.__name__: work for work in (listing, rebuild, restore, array, large, capacity, verbs, signed)
+    work.__name__: work
+    for work in (listing, rebuild, restore, array, follower, distant, narrow, large, capacity, verbs, signed)
 }

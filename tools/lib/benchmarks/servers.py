@@ -57,7 +57,7 @@ def server(kind: str) -> Iterator[Any]:
 def replicas(secret: str) -> Iterator[list[str]]:
     """Yield the `HOST:PORT` of three nodes whose pool `cluster` is on their replicas."""
     place = Place(Path(tempfile.mkdtemp()), free_ports(2 * SERVERS), secret)
-    os.environ["BENCH_LOCKS"] = "1"
+    os.environ["BENCH_NODE_POOL"] = "1"
     with contextlib.closing(Cluster("laila", place, 0.0, 0, Sizes())) as cluster:
         cluster.start()
         cluster.client.put("ready", b"")
