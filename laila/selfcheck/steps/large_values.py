@@ -16,7 +16,6 @@ from laila.selfcheck.steps.members import wait_for_voters
 from laila.system.concurrency import wait_until
 
 _SIZE = 12_000_000
-"""The bytes of a value. It is more than a member may take from the reserve of a disk of the lab."""
 _WRITERS = 4
 _FITTING = 2
 
@@ -77,22 +76,24 @@ def _write_at_once(
 def _rooms(session: LailaSession, values: Mapping[str, float]) -> Iterator[None]:
     """Fill the disk of each node until it has room for this many values. Afterwards all members must recover."""
 
-    def have_noticed() -> bool:
-        return all(_room_of(session, node) < (count + 0.25) * _SIZE for node, count in values.items())
+    def full_nodes() -> set[str]:
+        return {node for node, count in values.items() if _room_of(session, node) < (count + 0.25) * _SIZE}
 
     driver = session.driver
+    within = session.thresholds.heal_within
     with ExitStack() as emptying:
         for node, count in values.items():
             room = _room_of(session, node)
             wanted = int(count * _SIZE)
-            if room <= wanted:
-                raise SkipStep(f"the disk of {node} has no room for {wanted:,} bytes; raise state_mib")
+            if room <= wanted + _WRITERS * _SIZE:
+                raise SkipStep(f"the disk of {node} is too small; raise state_mib")
             ballast = f"{driver.files.state_path(node)}/.lab-ballast"
             emptying.callback(run_script, driver, node, "remove the ballast", 'rm -f "$1"', ballast)
             run_script(driver, node, "fill the disk", 'fallocate -l "$2" "$1"', ballast, str(room - wanted))
             session.history.event("note", f"{node} has room for {wanted:,} bytes", node=node)
-        wait_until(have_noticed, session.thresholds.heal_within, what="the members to measure their disks")
+        wait_until(lambda: full_nodes() == set(values), within, what="the members to notice the ballast")
         yield
+    wait_until(lambda: not full_nodes(), within, what="the members to notice that the ballast is gone")
     wait_for_voters(session, session.names[0], len(session.names), "after the disks had room again")
 
 
