@@ -11,7 +11,7 @@ named `entry:KEY`, or `entry:#sha256=HASH` if its key is long. Its digest is the
     field, zeros up to a multiple of 64, and the record with its key (pools/record_format.py)
 
 An empty version withdraws the earlier one of its name. Other names that begin with `entry:#` are skipped. No artifact
-has a slash in its name, and these *rows* do. Their digest is their SHA-256 too.
+has a slash in its name, and these *rows* do. Their digest is their SHA-256 too, but zero for `entries/`.
 
     entries/NUMBER     small entries of a snapshot: a msgpack array of keys and records, which lack key and checksum
     tasks/TASK         the signed claims, releases and results of a task, as a msgpack array
@@ -163,10 +163,10 @@ class BackupWriter:
             digest.update(piece)
         self._add(name, digest.digest(), pieces)
 
-    def add_small_entries(self, entries: list[tuple[str, bytes]]) -> None:
+    def add_small_entries(self, entries: list[tuple[bytes, bytes]]) -> None:
         """Append keys and their records as replicas store them. They cannot be withdrawn."""
         self._groups += 1
-        self.add_row(f"{_SMALL_ENTRIES}{self._groups}", msgspec.msgpack.encode(entries))
+        self._add(f"{_SMALL_ENTRIES}{self._groups}".encode(), b"", [msgspec.msgpack.encode(entries)])
 
     def finish(self) -> BackupSummary:
         """Append the summary. Without it, every reader refuses the backup."""
@@ -375,11 +375,11 @@ class VerifiedBackup(BackupReader):
 
     def _small_entries(self, name: str, wanted: Callable[[str], bool]) -> Iterator[tuple[str, Encoded]]:
         try:
-            entries = msgspec.msgpack.decode(self._read_again(name), type=list[tuple[str, bytes]])
-        except (msgspec.DecodeError, UnicodeError) as error:
+            entries = msgspec.msgpack.decode(self._read_again(name), type=list[tuple[bytes, bytes]])
+        except msgspec.DecodeError as error:
             raise self._damaged(f"{name!r} cannot be read") from error
-        for key, packed in entries:
-            if wanted(key):
+        for encoded, packed in entries:
+            if wanted(key := encoded.decode(errors="replace")):
                 yield key, record_format.unpack(packed, b"", name, crc=False)
 
     def _read_again(self, name: str) -> memoryview:

@@ -41,12 +41,14 @@ from laila.system.name_rules import check_name
 
 MAX_PASSES = 5
 """How often a pool without snapshots is searched for entries that have changed during the backup."""
+NO_ENTRIES = (TABLE_ROW, EXPIRY, LOCK)
+"""The endings of the keys that a backup leaves out of the entries."""
 _PAGE = 1000
 
 
 def is_entry(key: str) -> bool:
     """Return whether a pool's record belongs to the entries in a backup."""
-    return not key.endswith((TABLE_ROW, EXPIRY, LOCK))
+    return not key.endswith(NO_ENTRIES)
 
 
 class Dump:
@@ -116,7 +118,7 @@ class Dump:
         self.summary.entries += 1
         self._report()
 
-    def add_small_entries(self, entries: list[tuple[str, bytes]]) -> None:
+    def add_small_entries(self, entries: list[tuple[bytes, bytes]]) -> None:
         """Add keys and their records as replicas store them. A call for each would take most of a backup's time."""
         if entries:
             self._writer.add_small_entries(entries)

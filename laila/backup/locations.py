@@ -17,7 +17,6 @@ from typing import IO, Protocol
 
 from laila.codec import Buffer
 from laila.errors import BadConfig
-from laila.pools.backends.s3_files import S3Files
 from laila.system.files.durable_files import AtomicWrite, drop_cached, make_directory, reported, sweep
 
 _GENERATED_NAME = re.compile(r"laila-\d{8}T\d{6}Z-([0-9a-f]{8})\.backup")
@@ -46,6 +45,8 @@ class BackupFolder(Protocol):
 def open_folder(location: str) -> Iterator[tuple[BackupFolder, str]]:
     """Yield the folder of a path or an S3 address, and the file's name there, or "" if it names only the folder."""
     if location.startswith("s3://"):
+        from laila.pools.backends.s3_files import S3Files  # other backups start faster without it
+
         with S3Files(location) as files:
             yield files, files.named
     elif not location or "://" in location:

@@ -10,11 +10,11 @@ from pathlib import Path
 from laila.agents.on_pool import TASKS, PoolStorage, records_in
 from laila.artifacts import Artifact, TrustSet
 from laila.backup.archive import PLAIN_FILES, REMOVAL, backup_name
-from laila.backup.dump import Dump, is_entry
+from laila.backup.dump import NO_ENTRIES, Dump
 from laila.backup.site import Site
 from laila.errors import BadConfig, Corrupt, LimitExceeded
 from laila.pools.base import Pool
-from laila.pools.record_format import is_bare_head
+from laila.pools.record_format import bare_prefix
 from laila.pools.table import ARTIFACTS, StoredRow, Table
 from laila.replication.addresses import is_application_name, is_node, joined_address
 from laila.replication.admin import revision_floor
@@ -35,6 +35,7 @@ from laila.tables.application_table import ApplicationTable, keys_in, split_appl
 
 _TIMEOUT = 30.0
 _GROUP_BYTES = 256 << 10
+_NO_ENTRIES = tuple(map(str.encode, NO_ENTRIES))
 _REMOVED = "removed"
 _PLAIN = "plain"
 
@@ -184,26 +185,29 @@ class ReplicaSite(TableSite):
 
 
 def _export_snapshot(dump: Dump, snapshot: Iterable[Row]) -> None:
-    small: list[tuple[str, bytes]] = []
-    size = 0
+    """A store may have millions of small entries, so they take the shortest way."""
+    small: list[tuple[bytes, bytes]] = []
+    total = 0
     for row in snapshot:
-        space = row.key[:1]
+        key = row.key
         value = row.value or b""
-        if space in (FILE, ROW):
-            _export_row(dump, table_key(row.key), StoredRow("", row.summary or b"", value))
-        elif space == ENTRY and is_entry(key := row.key[1:].decode(errors="replace")):
-            if type(value) is bytes and is_bare_head(value):
-                small.append((key, value))
-                size += len(key) + row.size
-            else:
-                try:
-                    dump.add_entry(key, record_of(row), row.revision)
-                except Corrupt:
-                    dump.skip_damaged_entry(key)
-        if size >= _GROUP_BYTES:
-            dump.add_small_entries(small)
-            small = []
-            size = 0
+        if key[:1] in (FILE, ROW):
+            _export_row(dump, table_key(key), StoredRow("", row.summary or b"", value))
+        elif key[:1] != ENTRY or key.endswith(_NO_ENTRIES):
+            continue
+        elif type(value) is bytes and value.startswith(bare_prefix(len(value))):
+            small.append((key[1:], value))
+            total += len(key) + len(value)
+            if total >= _GROUP_BYTES:
+                dump.add_small_entries(small)
+                small = []
+                total = 0
+        else:
+            name = key[1:].decode(errors="replace")
+            try:
+                dump.add_entry(name, record_of(row), row.revision)
+            except Corrupt:
+                dump.skip_damaged_entry(name)
     dump.add_small_entries(small)
 
 

@@ -14,6 +14,7 @@ entries. Replicas leave it out, because their client verifies a digest of the sa
 
 from __future__ import annotations
 
+import functools
 import hashlib
 import os
 import struct
@@ -74,10 +75,10 @@ def pack(key: bytes, record: Encoded, *, crc: bool = True) -> list[bytes | memor
     return [_START.pack(_MAGIC, _FORMAT, 0, _crc(pieces) if crc else 0), *pieces]
 
 
-def is_bare_head(data: bytes) -> bool:
-    """Return whether this is a record without buffers, a key and a checksum. That is faster than to `unpack` it."""
-    size = len(data) - _FIXED.size
-    return size >= 0 and data.startswith(_FIXED.pack(_MAGIC, _FORMAT, 0, 0, 0, 0, size))
+@functools.lru_cache(maxsize=4096)
+def bare_prefix(size: int) -> bytes:
+    """Return how a record of this size begins if it has no buffers, key and checksum. One that does so is valid."""
+    return _FIXED.pack(_MAGIC, _FORMAT, 0, 0, 0, 0, max(0, size - _FIXED.size))
 
 
 def _crc(pieces: Iterable[Buffer]) -> int:

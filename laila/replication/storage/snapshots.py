@@ -17,7 +17,6 @@ from laila.replication.storage import pages, table
 from laila.replication.storage.table import (
     COLUMNS,
     INSERT,
-    PAGE_BYTES,
     Header,
     Reader,
     TableDamaged,
@@ -83,19 +82,12 @@ class Snapshot:
             self._reader.database.close()
 
     def _page(self, reader: Reader, after: bytes) -> Page:
-        rows = []
-        size = 0
-        hash = 0
         execute = reader.database.execute
-        for fields in execute(_NEXT_ROWS, (after,)) if after else execute(_FIRST_ROWS):
-            size += table.verified_size(fields)
-            rows.append(fields)
-            hash ^= fields[9]
-            if size >= PAGE_BYTES:
-                break
+        rows = table.verified_page(execute(_NEXT_ROWS, (after,)) if after else execute(_FIRST_ROWS))
         if after == self._read_up_to and rows:
             self._read_up_to = rows[-1][0]
-            self._hash ^= hash
+            for fields in rows:
+                self._hash ^= fields[9]
         elif after == self._read_up_to and self._hash != self.header.hash:
             raise TableDamaged("its rows do not match its hash")
         return rows

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import struct
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from hashlib import blake2b
@@ -130,12 +131,21 @@ def verified(fields: Any) -> Row:
     return Row._make(fields[:9])
 
 
-def verified_size(fields: Any) -> int:
-    """Check a row as `verified` does, and return about its `size_of`. This takes half the time of both."""
-    packed = pack(fields[:8])
-    if int.from_bytes(blake2b(packed, digest_size=8).digest(), signed=True) != fields[9]:
+def verified_page(query: Iterable[Any]) -> list[Any]:
+    """Return the next `COLUMNS` of a query that fit into an answer. This is `verified` for many, in half the time."""
+    page = []
+    checksums = bytearray()
+    size = 0
+    for fields in query:
+        packed = pack(fields[:8])
+        page.append(fields)
+        checksums += blake2b(packed, digest_size=8).digest()
+        size += ROW_OVERHEAD + len(packed) + len(fields[8] or b"")
+        if size >= PAGE_BYTES:
+            break
+    if list(struct.unpack(f">{len(page)}q", checksums)) != [fields[9] for fields in page]:
         raise TableDamaged(_WRONG_CHECKSUM)
-    return ROW_OVERHEAD + len(packed) + len(fields[8] or b"")
+    return page
 
 
 def size_of(row: Row) -> int:
