@@ -48,6 +48,8 @@ log = logging.getLogger("laila.node")
 
 LOG_INTERVAL = 0.5
 """Interval at which link events are logged, in seconds."""
+LAST_STEP = 2.0
+"""Seconds after the grace for the calls on a replicated pool to end, and again for their answers to be sent."""
 
 
 @contextlib.contextmanager
@@ -145,10 +147,20 @@ class Daemon:
         self._undo.close()
 
     def _drain(self, policy: Policy) -> None:
-        """Finish the calls on pools first, because those on a replicated pool need the store and the links."""
+        """Finish the calls on pools first, because those on a replicated pool need the store and the links.
+
+        A large write that outlasts the grace ends before it is proposed. Its client must hear that it has not run,
+        since only then may it go to another node.
+        """
+        executor = policy.executor()
         end = time.monotonic() + self._grace
-        policy.executor().drain(self._grace)
-        self._grace = max(0.0, end - time.monotonic())
+        executor.drain(self._grace)
+        for served in self.state.replicas:
+            served.client.is_stopping = True
+        executor.drain(LAST_STEP)  # for the transactions that have been proposed
+        for served in self.state.replicas:
+            served.end()
+        self._grace = max(LAST_STEP, end - time.monotonic())
 
     def _open_policy(self) -> Policy:
         state_dir = self.config.state_dir

@@ -30,6 +30,8 @@ def add_spools(config: NodeConfig, policy: Policy, replicated: Mapping[str, Serv
         spool = Spool(directory, config.limits.max_body) if is_local else _in_state_directory(config)
         policy.memory.pool(pool.name).backend.spool = spool
         if served and spool:
+            if is_local:
+                spool.hangs = served.service.disk_hangs
             served.client.disk = spool, served.service.values
 
 

@@ -120,7 +120,10 @@ def _ask(served: ServedReplica, id: str, address: str) -> MemberReport:
         return MemberReport(absent=str(error))
     if status["id"] != id or status["state"] not in (OK, BEHIND, NO_QUORUM):
         return MemberReport(absent=status["reason"] or "it has lost its data")
-    return MemberReport("", report["intent"], report["problem"] or status["reason"], status["cannot_reach"])
+    problem = report["problem"] or status["reason"]
+    if not problem and status.get("disk_is_late"):
+        problem = "its disk has not responded just now"
+    return MemberReport("", report["intent"], problem, status["cannot_reach"])
 
 
 class StopGuard:

@@ -382,6 +382,7 @@ class Communication(Completable):
         while time.monotonic() < end and any(link.parked for link in list(self._links)):
             time.sleep(0.002)  # a retired link takes no more requests, not even queued ones
         for link in list(self._links):
+            link.review_bodies()
             link.retire("closing", "it is stopping")
         # A request may be on its way until the other side has said goodbye too, and it must get an answer.
         soon = min(end, time.monotonic() + GOODBYE_TIMEOUT)

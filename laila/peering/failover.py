@@ -5,6 +5,7 @@ stopping refuses new calls in that way, so a planned restart fails no call. Call
 later ones are held behind it, and none goes to another link until the previous link has answered all of its calls.
 
 A node that reports no quorum may be cut off from the others. Its link is given up, so that the address is dialed again.
+So is that of a node whose disk does not respond.
 
 Failover between nodes is opt-in. Most pools belong to one node, and silently switching nodes would look like data loss.
 """
@@ -17,7 +18,7 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from laila.errors import Busy, Closed, DeadlineExceeded, LailaError, PeerLost, QuorumLost
+from laila.errors import Busy, Closed, DeadlineExceeded, LailaError, PeerLost, QuorumLost, StorageError
 from laila.peering.futures import Future
 from laila.peering.limits import Limits
 from laila.peering.transport.link import Link
@@ -34,9 +35,9 @@ class _Call:
     future: CallFuture
     send: Callable[[Link], None]
     link: Link | None = None
-    lacked_quorum: bool = False
+    has_left_node: bool = False
     deadline: float | None = None
-    """The monotonic time at which the call is given up. It is set when the call is first held."""
+    """The monotonic time at which the call is given up. It is set when the call is held."""
 
 
 class Failover:
@@ -84,15 +85,20 @@ class Failover:
 
     def retry(self, future: CallFuture, error: LailaError) -> bool:
         """Hold a failed call if it may be sent again, and return whether it is held."""
-        if isinstance(error, PeerLost | QuorumLost):
-            repeatable = error.executed == "no" or future.op not in WRITES
+        is_unfit = isinstance(error, QuorumLost) or (
+            isinstance(error, StorageError) and error.reason == "hung"
+        )
+        if is_unfit or isinstance(error, PeerLost):
+            repeatable = getattr(error, "executed", "") == "no" or future.op not in WRITES
         else:
             repeatable = isinstance(error, Closed) and _is_long_poll(future)
-        if isinstance(error, QuorumLost) and (sent := self._sent.get(future)) is not None:
-            repeatable = repeatable and not sent.lacked_quorum
-            sent.lacked_quorum = True
+        if is_unfit and (sent := self._sent.get(future)) is not None:
+            repeatable = repeatable and not sent.has_left_node
+            sent.has_left_node = True
             if sent.link is not None and not sent.link.retired_as:
-                sent.link.retire("closing", "this client tries another node, because that one has no quorum")
+                sent.link.retire(
+                    "closing", "this client tries another node, because that one cannot serve it"
+                )
                 sent.link.end_long_polls()
         with self._changed:
             if not repeatable or self._closed or future not in self._sent:
@@ -171,7 +177,9 @@ class Failover:
             sender = threading.Thread(target=self._run, name="laila-failover", daemon=True)
             sender.start()
             self._sender = sender
-        call.deadline = call.deadline or time.monotonic() + self._limits.request_timeout
+        timeout = self._limits.request_timeout
+        # A long transfer may outlast several nodes of a rollout.
+        call.deadline = max(call.deadline or time.monotonic() + timeout, call.future.progressed_at + timeout)
         self._held[call.future] = call
 
     # -- without the lock --

@@ -248,8 +248,8 @@ class Sender(Record, frozen=True):
         time: Its Unix time.
         last: The index at which its log ends.
         hash: That of its table, at the index `applied`.
-        behind: Whether it has not caught up.
-        stuck: Whether it cannot, because its disk is full.
+        behind: Whether it has not caught up, or its disk hangs.
+        stuck: Whether it cannot catch up, because its disk is full.
     """
 
     store: Id

@@ -2,7 +2,7 @@
 
 OK = "ok"
 BEHIND = "behind"
-"""A voter that lacks what the leader had `timeouts.LAG` seconds ago, or that the leader does not reach."""
+"""A voter that lacks what the leader had `timeouts.LAG` seconds ago, or is out of its reach, or whose disk hangs."""
 REBUILDING = "rebuilding"
 """The replica is a learner, or waits to become one."""
 BLANK = "blank"

@@ -57,6 +57,7 @@ class Spool:
         threshold: The bytes of one call's values beyond which they stay on disk.
         descriptors: The descriptors of its open files.
         transfers: Advances with every call that uses its files. The calls that wait behind those do not time out.
+        hangs: Tells without blocking whether its disk is known not to respond. Values then pass through memory.
     """
 
     _lock: ClassVar = threading.Lock()
@@ -69,6 +70,7 @@ class Spool:
         self.threshold = min(THRESHOLD, max_in_memory)
         self.descriptors: set[int] = set()
         self.transfers = Activity()
+        self.hangs: Callable[[], bool] = lambda: False
         self._jobs: queue.SimpleQueue[Callable[[], object] | None] = queue.SimpleQueue()
         threading.Thread(
             target=_run_jobs, args=(self._jobs, self.descriptors), name="laila-spool", daemon=True
@@ -125,6 +127,14 @@ class Spool:
         usage = shutil.disk_usage(self.directory)
         return usage.free - kept_free(usage.total)
 
+    def no_response(self) -> StorageError:
+        return StorageError(
+            f"the disk of {self.directory} does not respond, and large values pass through it; check it, and use "
+            "another node meanwhile",
+            reason="hung",
+            executed="no",
+        )
+
     def no_room(self, size: int, room: int) -> StorageError:
         return StorageError(
             f"the disk of {self.directory} has room for {max(0, room):,} bytes, and a value of {size:,} bytes needs "
@@ -156,6 +166,8 @@ class Placement:
         buffers.announce_long_read()
         buffers.count(_FILE_COST + size // BLOCK * _BLOCK_COST)
         try:
+            if self.spool.hangs():
+                raise self.spool.no_response()
             return open_file()
         except OSError:
             if size > self.spool.max_in_memory:

@@ -57,6 +57,10 @@ class Machine:
         self.slowness = 0.0
         """The seconds by which its answers are late."""
         self.jobs: list[Thread] = []
+        self._blocked = False
+        """Whether the member's own thread waits for a hung disk."""
+        self._backlog_until = 0.0
+        """When it has read what arrived meanwhile, which a real thread does before its next tick."""
 
     @property
     def member(self) -> Member | None:
@@ -70,6 +74,7 @@ class Machine:
 
     def crash(self, *, power: bool) -> None:
         replica, self.replica, self.disk.failure, self._flush_due = self.replica, None, None, False
+        self._blocked = False
         while self.jobs:
             self.jobs.pop().kill()
         if replica is not None:
@@ -92,14 +97,29 @@ class Machine:
             if self.replica is not replica or isinstance(sys.exception(), PowerLoss):
                 return
             if isinstance(value, Exception):
-                reply(value)
+                self._emit(partial(reply, value))
                 return
             if self.member is not None:
                 self._cluster.invariants.answered(self.member, request, value)
-            reply(answer_decoder(request)(pack(value)))
+            self._emit(partial(reply, answer_decoder(request)(pack(value))))
 
         if (replica := self.replica) is not None:
             self._later(0, partial(replica.handle, validated(request), answer))
+
+    def await_disk(self, path: str = "") -> None:
+        """Make the calling job wait while the disk hangs, or else the member's thread."""
+        if job := current_thread():
+            while self.disk.hangs or (self.disk.starves_probe and path.endswith("/probe")):
+                job.sleep(timeouts.TICK)
+        elif self.disk.hangs:
+            self._blocked = True
+
+    def _emit(self, send: Event) -> None:
+        """The member's thread cannot be suspended. So it runs on after a hung fsync, but nobody hears of that yet."""
+        if self._blocked:
+            self._later(0, send)
+        else:
+            send()
 
     def _open(self) -> None:
         assert self.replica is not None
@@ -113,7 +133,11 @@ class Machine:
         def due() -> None:
             if self.replica is replica and cluster.now < self.paused_until:
                 cluster.after(self.paused_until - cluster.now + cluster.chance.random() / 100, due)
+            elif self.replica is replica and self._blocked and self.disk.hangs:
+                cluster.after(timeouts.RETRY, due)
+                self._backlog_until = cluster.now + timeouts.RETRY
             elif self.replica is replica:
+                self._blocked = False
                 (run or self.run)(work)
 
         if replica is not None:
@@ -149,7 +173,8 @@ class Machine:
             self._open()
         self.replica.tick()
         if self.member is not None:
-            self._cluster.invariants.check_slowly(self.member, self, self.disk.flipped)
+            if self.now() > self._backlog_until + timeouts.TICK:
+                self._cluster.invariants.check_slowly(self.member, self, self.disk)
             if self.member.raft.leader is not None and self._cluster.probing:
                 self._later(self._cluster.chance.uniform(0, timeouts.TICK), self._probe)
 
@@ -178,13 +203,14 @@ class Machine:
             if self.replica is replica:
                 self._later(0, partial(done, answer))
 
-        self._cluster.exchange(self, self._cluster.machines[address], request, answered)
+        self._emit(partial(self._cluster.exchange, self, self._cluster.machines[address], request, answered))
 
     def spawn(self, job: Callable[[], Any], done: Reply) -> None:
         """A job is suspended before it begins, at each fsync, and before it reports."""
 
         def run() -> None:
             thread.sleep(self._cluster.disk_delay())
+            self.await_disk()
             outcome = outcome_of(job)
             self.jobs.remove(thread)
             self._later(self._cluster.disk_delay(), partial(done, outcome))
@@ -249,15 +275,16 @@ class Cluster(Scheduler):
             yield self
 
     def _patches(self) -> list[tuple[Any, dict[str, Any]]]:
-        def disk_of(descriptor: int) -> tuple[SimulatedDisk, str]:
+        def machine_of(descriptor: int) -> tuple[Machine, str]:
             path = os.readlink(f"/proc/self/fd/{descriptor}")  # noqa: PTH115  # faster
-            return self._by_name[path.removeprefix(f"{self.root}/")[0]].disk, path
+            return self._by_name[path.removeprefix(f"{self.root}/")[0]], path
 
         def sync(descriptor: int) -> None:
             if job := current_thread():
                 job.sleep(self.disk_delay())
-            disk, path = disk_of(descriptor)
-            disk.sync(descriptor, path)
+            machine, path = machine_of(descriptor)
+            machine.await_disk(path)
+            machine.disk.sync(descriptor, path)
 
         def step(raft: Raft, sender: str, message: Message, real: Callable[..., None] = Raft.step) -> None:
             if isinstance(message, AppendRequest) and self.chance.random() < self.loss:
@@ -281,7 +308,7 @@ class Cluster(Scheduler):
         )
         return [
             (os, {"fsync": sync, "fdatasync": sync, "urandom": self.chance.randbytes}),
-            (os, {"fstatvfs": lambda descriptor: disk_of(descriptor)[0].usage()}),
+            (os, {"fstatvfs": lambda descriptor: machine_of(descriptor)[0].disk.usage()}),
             (random, {"_urandom": self.chance.randbytes}),
             (
                 mounts,
@@ -323,7 +350,7 @@ class Cluster(Scheduler):
 
     def exchange(self, source: Machine | None, target: Machine, request: Request, done: Reply) -> None:
         """Deliver a request zero, one or two times. `done` gets the first answer, or an error after a while."""
-        waiting, replica = [done], target.replica
+        waiting, replica, sent_at = [done], target.replica, self.now
 
         def finish(answer: Any) -> None:
             if waiting:
@@ -338,6 +365,10 @@ class Cluster(Scheduler):
         def check_link(arrives: bool) -> None:
             """Like a real link, which fails a request only if the other side is silent."""
             alive = replica is not None and target.replica is replica and self.now >= target.paused_until
+            if (
+                source is None and target.disk.hangs
+            ):  # a client waits until another member leads, or it times out
+                alive = alive and self.leader() in (target, None) and self.now < sent_at + timeouts.LONG_POLL
             if waiting and arrives and alive and type(request) is not Deliver:
                 self.after(patience, partial(check_link, arrives))
             else:

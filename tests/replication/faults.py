@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import shutil
 from pathlib import Path
 
@@ -14,7 +15,7 @@ from tests.replication.programs import Programs
 WEIGHTS = {
     "heal": 4, "crash": 3, "power": 2, "blackout": 1, "outage": 2, "fsync": 3, "isolate": 3, "cut": 1, "pause": 1,
     "election": 3, "hand_over": 1, "snapshot": 3, "members": 3, "clock": 1, "full_disk": 1, "lost_data": 2,
-    "flipped_bit": 2, "damaged_value": 2, "dead_client": 1,
+    "flipped_bit": 2, "damaged_value": 2, "dead_client": 1, "hung_disk": 1,
 }  # fmt: skip
 
 
@@ -64,6 +65,7 @@ class Faults:
         self._cluster.cut.clear()
         for machine in self._machines:
             machine.paused_until, machine.disk.failure, machine.disk.full = 0.0, None, ""
+            machine.disk.hung_since = math.inf
             if (format_file := machine.disk.metadata / "format").exists():
                 format_file.write_text(f"{REPLICA}\n")  # only an operator can tell damage from a newer format
             if machine is down:
@@ -95,6 +97,7 @@ class Faults:
         self._cluster.cut.clear()
         for machine in self._machines:
             machine.disk.full = ""
+            machine.disk.hung_since = math.inf
             self._start(machine)
 
     def _crash(self, victim: Machine) -> None:
@@ -148,6 +151,10 @@ class Faults:
     def _full_disk(self, victim: Machine) -> None:
         victim.disk.full = self._chance.choice(("new files", "all"))
         self._cluster.counts["full disk"] += 1
+
+    def _hung_disk(self, victim: Machine) -> None:
+        victim.disk.hung_since = min(victim.disk.hung_since, self._cluster.now)
+        self._cluster.counts["hung disk"] += 1
 
     def _dead_client(self, victim: Machine) -> None:
         thread = self._chance.choice([one for one in self._cluster.threads if not one.killed])

@@ -1,7 +1,7 @@
 """What must hold after every step of every member.
 
 That is Raft's safety properties (figure 3.2 of the dissertation), and laila's own: a value that a member counts has its
-digest, and a member is ready only if it is a voter that has caught up, so that another one may stop.
+digest, and a member is ready only if it is a voter that has caught up and has a disk that responds.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ import os
 from bisect import bisect
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from blake3 import blake3
 
@@ -29,10 +29,15 @@ from laila.replication.raft.messages import (
 )
 from laila.replication.states import OK
 
+if TYPE_CHECKING:
+    from tests.replication.simulated_disk import SimulatedDisk
+
 STALE = 12.0
 """The age in seconds of a committed entry that no ready member may lack. It may not have heard of newer ones."""
 STALE_AT_START = 3.0
 """The same, before the member's start. Its first news may have been on the way for long."""
+HUNG = 12.0
+"""The seconds after which a member whose disk hangs must not be ready, even if it is idle."""
 
 
 class Violation(BaseException):
@@ -139,10 +144,10 @@ class Invariants:
                 "two tables at one index differ",
             )
 
-    def check_slowly(self, member: Member, host: Host, flipped: set[int]) -> None:
-        """Check what is too expensive for every step. `flipped` has the inodes that a fault has damaged."""
+    def check_slowly(self, member: Member, host: Host, disk: SimulatedDisk) -> None:
+        """Check what is too expensive for every step."""
         for file in os.scandir(member.directory.values.directory):
-            if (file.path, file.inode()) not in self._verified and file.inode() not in flipped:
+            if (file.path, file.inode()) not in self._verified and file.inode() not in disk.flipped:
                 digest = blake3(Path(file.path).read_bytes()).digest()
                 require(digest.hex() == file.name, "a member counts a value that does not have its digest")
                 self._verified.add((file.path, file.inode()))
@@ -150,6 +155,7 @@ class Invariants:
             since = max(self._now() - STALE, self._opened_at.get(member, self._now()) - STALE_AT_START)
             applied = member.machine.table.header.applied.position
             require(applied >= bisect(self._commit_times, since), "a member is ready before it has caught up")
+            require(self._now() < disk.hung_since + HUNG, "a member whose disk hangs is ready")
 
     def check_leader(self, member: Member) -> None:
         if self.paused:

@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import errno
+import math
 import os
 import random
 import stat
 from pathlib import Path
 from types import SimpleNamespace
 
+from laila.system.files.reserve import kept_free
+
 _BLOCK, _BLOCKS = 4096, 1 << 22
+_SMALL_DISK = 8 << 20
 
 
 class PowerLoss(BaseException):
@@ -22,6 +26,10 @@ class SimulatedDisk:
     Attributes:
         failure: What the `countdown`-th next fsync raises.
         full: "new files" if there is no room for those, "all" if there is none for the log either, or "".
+        capacity: If set, the bytes of large values that it can hold.
+        hung_since: When it has stopped responding, or infinity. Its machine makes jobs and fsyncs wait.
+        starves_probe: Whether only the member's probe waits, as behind a large transfer on a slow disk.
+        syncs: The number of fsyncs so far.
         flipped: The inodes of the files in which a bit was flipped.
     """
 
@@ -37,7 +45,20 @@ class SimulatedDisk:
         self.failure: BaseException | None = None
         self.countdown = 0
         self.full = ""
+        self.capacity: int | None = None
+        self.hung_since = math.inf
+        self.starves_probe = False
+        self.syncs = 0
         self.flipped: set[int] = set()
+
+    @property
+    def hangs(self) -> bool:
+        return self.hung_since < math.inf
+
+    def used(self) -> int:
+        """Return the bytes of the large values, complete or not."""
+        folders = (self.metadata / name for name in ("values", "incoming"))
+        return sum(path.stat().st_size for folder in folders for path in folder.iterdir())
 
     def fail_soon(self, *, power: bool) -> None:
         self.failure = PowerLoss() if power else OSError(errno.EIO, "simulated")
@@ -45,10 +66,14 @@ class SimulatedDisk:
 
     def usage(self) -> SimpleNamespace:
         """Return what `os.fstatvfs` would."""
+        if self.capacity is not None:
+            free = max(0, kept_free(_SMALL_DISK) + self.capacity - self.used())
+            return SimpleNamespace(f_frsize=1, f_blocks=_SMALL_DISK, f_bavail=free)
         return SimpleNamespace(f_frsize=_BLOCK, f_blocks=_BLOCKS, f_bavail=0 if self.full else _BLOCKS)
 
     def sync(self, descriptor: int, path: str) -> None:
         self.countdown -= 1
+        self.syncs += 1
         if self.failure is not None and self.countdown <= 0:
             failure, self.failure = self.failure, None
             raise failure

@@ -5,7 +5,8 @@ A run has these phases, and `invariants.py` is checked after every step of them:
 1. Programs (`programs.py`) use the store under faults (`faults.py`).
 2. The faults end, but one machine stays down. The others must commit within a bounded time.
 3. It returns. The members must agree, and the history must be linearizable.
-4. Some runs have an epilogue, which needs a calm network: a slow upload, a member that is full, or a recovery.
+4. Some runs have an epilogue, which needs a calm network: a slow upload, a member that is full, a recovery, or large
+   values on a bad disk (`disk_trials.py`).
 
     python -m tests.replication.simulator FIRST LAST      run these seeds, and print those that fail
 """
@@ -34,7 +35,8 @@ from laila.replication.admin import Admin
 from laila.replication.member import expiry, hedge, requests, retention, state_machine, transfers
 from laila.replication.protocol import ANY, OpenSnapshot
 from laila.replication.raft import leader
-from laila.replication.storage import history, snapshots, table, wal
+from laila.replication.storage import history, table, wal
+from tests.replication import disk_trials
 from tests.replication.cluster import Cluster, Machine
 from tests.replication.faults import Faults
 from tests.replication.invariants import Invariants, Violation, require
@@ -72,7 +74,7 @@ def small_limits(chance: random.Random) -> Iterator[None]:
         (window, {"MIN_PIECE": piece // 4, "FULL_PIECE": piece, "MAX_WINDOW": 2 * piece}),
         (expiry, {"STEP_ROWS": 2}),
         (requests, {"PAGE_BYTES": page}),
-        (snapshots, {"PAGE_BYTES": page}),
+        (table, {"PAGE_BYTES": page}),
     ]
     with contextlib.ExitStack() as stack:
         for module, values in limits:
@@ -98,6 +100,8 @@ class Simulation:
             epilogues = self._upload_slowly, self._overwrite_beside_a_stuck_reader, self._idle, self._recover
             if self._chance.random() < 0.4:
                 self._chance.choice(epilogues)()
+            elif self._chance.random() < 0.25:
+                disk_trials.run(self.cluster, self._chance.choice(disk_trials.TRIALS))
         for judgement in swaps.judge_all(self.programs.history):
             require(judgement.verdict is not Verdict.ILLEGAL, f"the history is not linearizable: {judgement}")
 

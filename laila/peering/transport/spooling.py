@@ -24,6 +24,8 @@ if TYPE_CHECKING:
 
 WINDOW = 4 * BLOCK
 """The bytes of one body that may be between the link and the disk."""
+_HUNG_READ = 1.0
+"""Seconds after which a read is given up on a disk that takes no writes. A frozen one may still be read."""
 
 
 class BodyWriter:
@@ -128,7 +130,10 @@ class BodyReader:
             self._link.call_soon(self._claim.release)
 
     def fail_if_stalled(self, now: float, timeout: float) -> None:
-        if self._reading_since is not None and now - self._reading_since > timeout:
+        waited = 0.0 if self._reading_since is None else now - self._reading_since
+        if waited > _HUNG_READ and self._spool.hangs():
+            self._failed(self._spool.no_response())
+        elif waited > timeout:
             message = (
                 f"the disk of {self._spool.directory} has not answered for {timeout:g} s; check the volume"
             )

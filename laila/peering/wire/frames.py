@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import struct
 from collections import deque
-from collections.abc import Iterable, Sequence, Sized
+from collections.abc import Callable, Iterable, Sequence, Sized
 from enum import IntEnum, IntFlag
 from itertools import accumulate, pairwise
 from typing import Any, NamedTuple, Protocol
@@ -243,6 +243,8 @@ class IncomingBody:
         """If set, it gets the buffers. The table is always received into memory."""
         self.waits_for: Activity | None = None
         """The transfers that may have the memory which this body needs before it is accepted."""
+        self.review: Callable[[], object] | None = None
+        """Called regularly while it arrives. It gives the body up if its call could not be served."""
         self.buffers: tuple[Buffer, ...] = ()
         self._unfilled = memoryview(b"")
 

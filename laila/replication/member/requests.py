@@ -48,6 +48,8 @@ MAX_TASKS = 64
 MAX_POLLS = 10_000
 MAX_SNAPSHOTS = 32
 _POLLS = protocol.Changes, protocol.AwaitRow, protocol.AwaitLabels, protocol.GetForUpdate
+_TRANSFERS = protocol.Upload, protocol.Fetch, protocol.Pull, protocol.Inspect
+"""The requests that a member refuses while its disk hangs. Each would leave a thread behind that waits for it."""
 MAX_WATCH_LAG = 5000
 """The revisions after which a waiting watcher reads, although none concerns it. The history would leave it behind."""
 _FEW_KEYS = 2
@@ -86,6 +88,8 @@ class Requests:
         self._role = role
         if request.store and request.store != own:
             raise MixedReplicas(f"it belongs to another store ({own[:8]})" if own else "it is blank")
+        if type(request) in _TRANSFERS and self._member.disk.hangs:
+            raise NotLeader(f"the disk of {self._member.directory.root} does not respond")
         task = self._handlers[type(request)](reply, request)
         if task is not None:
             self._start(task, reply, (role, type(request) in _POLLS))
@@ -148,7 +152,7 @@ class Requests:
             self._views.append((reply, self._host.now() + timeouts.LONG_POLL))
 
     def _status(self, reply: Reply, request: protocol.GetStatus) -> None:
-        reply(status_of(self._member, self._host))
+        self._member.disk.refresh(lambda: reply(status_of(self._member, self._host)))
 
     def _intent(self, reply: Reply, request: protocol.Intent) -> None:
         raise BadValue("only a node has an intent")

@@ -61,6 +61,7 @@ def status_of(member: Member, host: Host) -> dict[str, Any]:
         "rows": sum(count for count, _ in header.totals.values()),
         "bytes": header.size,
         "room": max(0, member.housekeeping.free_bytes),
+        "disk_is_late": member.disk.is_late,
         "repairs": member.directory.repairs,
         "missing": len(member.retention.missing),
         "quarantined": sum(1 for _ in member.directory.quarantine.iterdir()),
@@ -100,6 +101,8 @@ def state_of(member: Member, host: Host) -> tuple[str, str]:
     if not led:
         voters = sum(peer.voter for peer in raft.log.membership)
         return NO_QUORUM, f"it reaches no majority of the {voters} members of its store"
+    if member.disk.hangs:
+        return BEHIND, f"the disk of {member.directory.root} does not respond; check it"
     if behind:
         return (
             BEHIND,

@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Generator
 from functools import partial
 from typing import Any, TypeVar
 
-from laila.errors import LailaError
+from laila.errors import DeadlineExceeded, LailaError
 from laila.replication import timeouts
 from laila.replication.member.host import Host, Reply
 from laila.replication.protocol import Request
@@ -34,12 +34,20 @@ class _Callback:
 
 
 class Tasks:
-    """The tasks of one member."""
+    """The tasks of one member.
+
+    Attributes:
+        jobs: The number of their jobs that are running.
+    """
 
     def __init__(self, host: Host) -> None:
         self._host = host
         self._running: dict[Task[Any], Reply] = {}
         self._conditions: list[tuple[Callable[[], object], float, Reply]] = []
+        self.jobs = 0
+        self._asked: dict[object, tuple[str, float, Reply]] = {}
+        """The address and the monotonic time of each request that awaits its answer."""
+        self._patience: dict[str, float] = {}
 
     def start(self, task: Task[Any], done: Reply) -> None:
         """Run a task. `done` gets its result, its LailaError or its OSError. Other errors close the member."""
@@ -48,12 +56,16 @@ class Tasks:
 
     async def run(self, job: Callable[[], T]) -> T:
         """Run a function in the background."""
-        result: T = await _Callback(partial(self._host.spawn, disk_errors()(job)))
+        self.jobs += 1
+        try:
+            result: T = await _Callback(partial(self._host.spawn, disk_errors()(job)))
+        finally:
+            self.jobs -= 1
         return result
 
     def ask(self, address: str, request: Request) -> Awaitable[Any]:
         """Send a request to another member at once. Awaiting the result returns its answer, or raises a LailaError."""
-        return self.answer_of(partial(self._host.send, address, request))
+        return self.answer_of(partial(self._send, address, request))
 
     def answer_of(self, call: Callable[[Reply], object]) -> Awaitable[Any]:
         """Call a function at once. Awaiting the result returns what it answers through the `Reply` that it gets."""
@@ -90,10 +102,39 @@ class Tasks:
                 self._conditions.append(wait)
         return resumed
 
+    def give_up_on_silent(self, leader: str) -> None:
+        """Fail the requests that a member is slow to answer, so that another one is asked. Its disk may hang.
+
+        A leader is replaced in that case. A member gets twice the time after each failure, as its link may be slow.
+        """
+        now = self._host.now()
+        silent = {}
+        for address, asked_at, _ in self._asked.values():
+            patience = self._patience.get(address, timeouts.ANSWER)
+            if address != leader and now - asked_at > patience:
+                silent[address] = patience
+        self._patience.update((address, 2 * patience) for address, patience in silent.items())
+        for token, (address, _, done) in list(self._asked.items()):
+            if address in silent and self._asked.pop(token, None) is not None:
+                done(DeadlineExceeded(f"it has not answered for {silent[address]:g} s"))
+
     def close(self) -> None:
         self._conditions.clear()
+        self._asked.clear()
         while self._running:
             self._running.popitem()[0].close()
+
+    def _send(self, address: str, request: Request, done: Reply) -> None:
+        def answered(answer: Any) -> None:
+            if self._host.now() - asked_at < timeouts.ANSWER:
+                self._patience.pop(address, None)
+            if self._asked.pop(token, None):
+                done(answer)
+
+        token = object()
+        asked_at = self._host.now()
+        self._asked[token] = address, asked_at, done
+        self._host.send(address, request, answered)
 
     def _resume(self, task: Task[Any], outcome: Any) -> None:
         if task not in self._running:

@@ -9,6 +9,7 @@
     .laila/values/          large values, by digest
     .laila/incoming/        files that are being written or removed
     .laila/reserve          space that is given up when the disk is full
+    .laila/probe            overwritten to find out whether the disk responds
     .laila/quarantine/      damaged and superseded data, which is never deleted
 
 A member's id stands for everything that it has promised. So a directory that has lost any of that gets a new id, under
@@ -104,6 +105,7 @@ class Directory:
         self.root = root
         self._metadata = root / ".laila"
         self.quarantine = self._metadata / "quarantine"
+        self.probe = self._metadata / "probe"
         self._incoming = self._metadata / "incoming"
         self.values = Values(self._metadata / "values", self._incoming, self.quarantine)
         self.files = PublishedFiles(root, self.values, self.quarantine)

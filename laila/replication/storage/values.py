@@ -104,6 +104,8 @@ class Values:
         self.directory = directory
         self._incoming = incoming
         self._quarantine = quarantine
+        self.synced_pieces = 0
+        """Changes whenever the disk has confirmed a piece."""
 
     def path(self, digest: bytes) -> Path:
         return self.directory / digest.hex()
@@ -145,12 +147,13 @@ class Values:
         with closing(os.open(self._incoming, os.O_RDONLY | os.O_CLOEXEC)) as directory:
             for incoming, offset, data in pieces:
                 incoming.write(offset, data)
-            if _synced_at_once(directory, len(pieces)):
-                return
-        for incoming, _, _ in pieces:
-            if incoming.is_complete:
+            is_synced = _synced_at_once(directory, len(pieces))
+        for incoming, offset, _ in pieces:
+            if incoming.is_complete and not is_synced:
                 with closing(os.open(incoming.path, READING)) as descriptor:
                     fdatasync(descriptor)
+            if incoming.is_complete or offset:  # a first piece waits for nothing
+                self.synced_pieces += 1
 
     def temporary(self) -> Path:
         """Return an unused path. Its content is removed when the directory is opened again."""
