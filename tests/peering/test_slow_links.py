@@ -134,7 +134,7 @@ def test_a_large_request_that_cannot_be_read_keeps_no_memory() -> None:
 def test_a_body_that_cannot_be_allocated_keeps_no_memory(
     monkeypatch: pytest.MonkeyPatch, error: Exception
 ) -> None:
-    monkeypatch.setattr(wire, "allocate", mock.Mock(side_effect=error))
+    monkeypatch.setattr(wire, "allocate_each", mock.Mock(side_effect=error))
     with node("hub", limits=QUIET) as (hub, port), node("guest", limits=QUIET) as (guest, _):
         peer = guest.peers[guest.communication.add_tcpip_peer("127.0.0.1", port.port, SECRET)]
         with pytest.raises(LailaError):
