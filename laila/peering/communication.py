@@ -4,7 +4,7 @@ Link events arrive in the thread that reads the link. `PeerTable` updates the li
 `RequestHandler`.
 
 Everything unauthenticated is cheap: at most 128 connections that have not proved the secret, no TLS object before the
-first byte, no session memory before the first frame.
+first byte.
 """
 
 from __future__ import annotations
@@ -25,12 +25,12 @@ from laila.errors import (
     AuthenticationFailed,
     BadConfig,
     BadValue,
-    Busy,
     Closed,
     DeadlineExceeded,
     LailaError,
     PeerLost,
     SelfPeer,
+    Unreachable,
 )
 from laila.peering.budgets import AnswerBudget
 from laila.peering.dialer import Dialer
@@ -42,6 +42,7 @@ from laila.peering.request_handler import RequestHandler
 from laila.peering.services import AccessRules, Services
 from laila.peering.stats import Stats
 from laila.peering.transport.backlogs import Backlogs
+from laila.peering.transport.handshakes import Handshakes
 from laila.peering.transport.link import Link
 from laila.peering.transport.memory_budget import MemoryBudget
 from laila.peering.transport.multiplexer import Budgets, LinkState, Multiplexer, finish_calls
@@ -57,7 +58,7 @@ from laila.system.buffers import private
 from laila.system.display.prompt import Completable
 from laila.system.host_port import format_address, split_address
 from laila.system.identity import Identity
-from laila.system.keyring import Secret, keyring_of
+from laila.system.keyring import Role, Secret, keyring_of
 from laila.system.mutex import new_mutex
 from laila.system.open_files import leaves_room_for_files
 from laila.system.servers import interrupts
@@ -75,8 +76,8 @@ _LINGER_TIMEOUT = 2.0
 """Seconds, within the grace period, that peers get to read what the kernel still buffers for them."""
 GOODBYE_TIMEOUT = 2.0
 """Seconds, within the grace period, that peers get to answer a goodbye."""
-HANDSHAKE_GRACE = 1.0
-"""Seconds that a connection gets to prove the secret before it may be closed to make room for another."""
+NODE_RESERVE = 64
+"""The number of links beyond `max_links` that only other nodes get, so that clients cannot keep them out."""
 _listening: weakref.WeakValueDictionary[str, Communication] = weakref.WeakValueDictionary()
 """The nodes of this process that have listened, by id."""
 
@@ -171,6 +172,7 @@ class Communication(Completable):
         self._listeners: dict[Listener, ServerSocket] = {}
         self._dialers: list[Dialer] = []
         self._links: dict[Link, Dialer | ServerSocket] = {}
+        self._handshakes = Handshakes(limits.max_unauthenticated)
         self._closed = False
         self.forked = False
         """Whether this is the copy in a forked child."""
@@ -223,7 +225,7 @@ class Communication(Completable):
         if protocol in self._listeners:
             raise BadConfig(f"{protocol!r} was already added")
         self._listeners[protocol] = ServerSocket(
-            protocol, self.identity, self.reactor, self._accepted, self._has_room
+            protocol, self.identity, self.reactor, self._accepted, self._handshakes.make_room
         )
         protocol._stop = lambda: self._close_listener(protocol)
         _listening[self.identity.node_id] = self
@@ -265,7 +267,7 @@ class Communication(Completable):
             port = listeners[0].port
         else:
             host, port = _split_uri(uri, "tcp://host:7400")
-        peer_id = self.add_tcpip_peer(host, port, secret, timeout=timeout)
+        peer_id = self._dial(host, port, secret, (), timeout, any_address=failover)
         if failover:
             self._enable_failover(self.peers[peer_id], format_address(host, port))
         return peer_id
@@ -288,10 +290,24 @@ class Communication(Completable):
             also_accept: Other secrets that the listener may prove instead.
             timeout: The maximum time to wait, in seconds. The default is `Limits.connect_timeout` plus 2 seconds.
         """
+        return self._dial(host, port, secret, also_accept, timeout, any_address=False)
+
+    def _dial(
+        self,
+        host: str,
+        port: int,
+        secret: Secret | None,
+        also_accept: Sequence[str],
+        timeout: float | None,
+        *,
+        any_address: bool,
+    ) -> str:
         first = Future(f"peering with {host}:{port}")
         timeout = self.limits.connect_timeout + 2 if timeout is None else timeout
         until = time.monotonic() + timeout
-        dialer = self.maintain(host, port, secret, also_accept=also_accept, first=first, until=until)
+        dialer = self.maintain(
+            host, port, secret, also_accept=also_accept, first=first, until=until, any_address=any_address
+        )
         try:
             first.finish(timeout)
         except DeadlineExceeded:
@@ -316,11 +332,13 @@ class Communication(Completable):
         also_accept: Sequence[str] = (),
         first: Future | None = None,
         until: float = 0.0,
+        any_address: bool = False,
     ) -> Dialer:
         """Keep a link to `host:port`: dial in the background until the node answers, and again after every loss.
 
         If `first` is given, it receives the peer's id, or the error of the first attempt, after which dialing stops.
         A handshake that a busy node drops is tried again until the monotonic time `until`.
+        With `any_address`, the addresses of a host name are tried in random order, so that clients spread over them.
         """
         check_address(host, port)
         keyring = keyring_of(secret, also_accept)
@@ -329,7 +347,7 @@ class Communication(Completable):
             dialer.context for dialer in self.dialers if dialer.context.keyring.interchangeable(keyring)
         )
         context = next(shared, None) or ContextCache(self.identity, keyring, server=False)
-        dialer = Dialer(self, host, port, context, first=first, until=until)
+        dialer = Dialer(self, host, port, context, first=first, until=until, any_address=any_address)
         self._dialers.append(dialer)
         return dialer
 
@@ -561,6 +579,14 @@ class Communication(Completable):
             raise Closed(f"{link.address}: dialing was cancelled")
         if source is not None:  # a handshake may have been drawn out until after a rotation
             link.require_secret(source.context.keyring.secrets)
+        self._handshakes.end(link, succeeded=True)
+        if not link.dialed and not self._has_room_for(link, hello):
+            text = (
+                f"{self.name or 'the node'} has reached max_links={self.limits.max_links}; try again later, use "
+                "another node, or give this one more memory or a larger max_links"
+            )
+            link.refuse(Unreachable(text), "max_links")
+            return
         stale = self.peers.admit(link, hello, self.limits.ping_interval)
         if stale is not None:
             stale.fail(PeerLost(f"{stale.where()} was restarted"), "replaced")
@@ -588,6 +614,7 @@ class Communication(Completable):
 
     def lost(self, link: Link, error: LailaError) -> None:
         source = self._links.pop(link, None)
+        self._handshakes.end(link, succeeded=False)
         self.stats.bytes_in += link.bytes_in
         self.stats.bytes_out += link.bytes_out
         established = link.peer is not None
@@ -627,33 +654,20 @@ class Communication(Completable):
     def _failovers(self) -> list[Failover]:
         return [peer._failover for peer in self.peers.values() if peer._failover is not None]
 
-    def _has_room(self) -> bool:
-        """Return whether another connection may be accepted.
-
-        When too many connections are unauthenticated, one is closed to make room, provided that it has sent nothing or
-        has had `HANDSHAKE_GRACE` seconds to prove the secret.
-        """
-        waiting = [link for link in self._links if not link.dialed and link.state is not LinkState.OPEN]
-        if len(waiting) < self.limits.max_unauthenticated:
-            return True
-        overdue = waiting[0] if time.monotonic() - waiting[0].since > HANDSHAKE_GRACE else None
-        chosen = next((link for link in waiting if link.silent), overdue)
-        if chosen is None:
-            return False
-        error = Busy(f"more than {self.limits.max_unauthenticated} connections have not proved the secret")
-        chosen.fail(error, "overloaded")
-        return True
-
     def _accepted(self, sock: socket.socket, address: str, listener: ServerSocket) -> None:
-        if len(self._links) >= self.limits.max_links:
-            self.stats.refused["max_links"] += 1
-            sock.close()
-        elif not leaves_room_for_files(sock.fileno()):
+        if not leaves_room_for_files(sock.fileno()):
             self.stats.refused["open_files"] += 1
             self.events.emit("refused", address=address, reason="open_files", error=_NO_FILES)
             sock.close()
-        else:
-            self.add_link(sock, address, listener.context, listener)
+        elif (link := self.add_link(sock, address, listener.context, listener)) is not None:
+            self._handshakes.begin(link)
+
+    def _has_room_for(self, link: Link, hello: Hello) -> bool:
+        """Whether an accepted link may open. Only the hello tells a node from a client that has the same secret."""
+        allowed = self.limits.max_links
+        if link.role is Role.NODE and hello.listen:
+            allowed += NODE_RESERVE
+        return len(self._links) - len(self._handshakes) <= allowed  # this link is counted already
 
     def _hello(self) -> Hello:
         listen = next((protocol.advertise for protocol in self._listeners), "")
@@ -674,7 +688,7 @@ class Communication(Completable):
             held = source.context.keyring.secrets
             if link.state is LinkState.OPEN and held != link.credentials.secrets:
                 link.prove_secrets(held)
-        self.peers.expire(now - self.limits.linger, self._is_dialed)
+        self.peers.expire(now - self.limits.linger, self._is_dialed, self.limits.max_links + NODE_RESERVE)
         if not self._closed:
             self.reactor.call_later(self.limits.ping_interval / 4, self._tick)
 

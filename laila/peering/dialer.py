@@ -70,6 +70,7 @@ class Dialer:
         *,
         first: Future | None,
         until: float = 0.0,
+        any_address: bool = False,
     ) -> None:
         self.host = host
         self.port = port
@@ -87,6 +88,9 @@ class Dialer:
         self.context = context
         self._first = first
         self._until = until
+        self._any_address = any_address
+        self._was_turned_away = False
+        """Whether the last handshake has ended because the node had no room."""
         self._drops = 0
         self._addresses: list[tuple[socket.AddressFamily, tuple[object, ...]]] = []
         self._backoff = communication.limits.reconnect_min
@@ -112,11 +116,12 @@ class Dialer:
         """Cut the backoff short because a call needs the link, and return whether an attempt starts.
 
         No attempt starts right after a failure, or after one that a retry cannot fix, such as a wrong secret.
+        Nor does one start at a node that is full: each refusal costs it a handshake.
         """
         error = self.last_error
         if self.state is not DialerState.WAITING or error is None or not error.retryable:
             return False
-        if time.monotonic() - self._failed_at < _MIN_REDIAL_INTERVAL:
+        if self._was_turned_away or time.monotonic() - self._failed_at < _MIN_REDIAL_INTERVAL:
             return False
         self._communication.reactor.call_soon(partial(self._retry, self.attempts))
         return True
@@ -168,6 +173,10 @@ class Dialer:
     def _resolved(self, addresses: list[tuple[socket.AddressFamily, tuple[object, ...]]]) -> None:
         if isinstance(self.last_error, SelfPeer):  # the name may have the addresses of other nodes too
             jitter.shuffle(addresses)
+        elif self._any_address and addresses:
+            preferred_family = addresses[0][0]
+            jitter.shuffle(addresses)
+            addresses.sort(key=lambda address: address[0] != preferred_family)
         self._addresses = addresses
         self._next_address(Unreachable(f"{self.address} has no address"))
 
@@ -202,14 +211,15 @@ class Dialer:
 
     def lost(self, error: LailaError, *, established: bool) -> None:
         """The link ended, or its handshake failed."""
-        dropped = not established and self.link is not None and self.link.reason in _DROPPED
+        reason = "" if established or self.link is None else self.link.reason
+        self._was_turned_away = reason == Unreachable.__name__  # the code of its goodbye
         self.link = None
         if self.closed:
             return
         if not established and isinstance(error, Unreachable) and self._addresses:
             self._next_address(error)
             return
-        if dropped and self._first is not None:
+        if reason in _DROPPED and self._first is not None:
             self._drops += 1
             pause = jitter.uniform(0.05, 0.1) * 2 ** min(self._drops, MAX_DOUBLINGS)
             if time.monotonic() + pause < self._until:

@@ -12,6 +12,8 @@ from laila.errors import BadConfig
 KIB = 1024
 MIB = 1024 * KIB
 GIB = 1024 * MIB
+_MEMORY_PER_LINK = 512 * KIB
+"""An idle link takes at most a sixth of this. The rest is for pools and requests."""
 
 
 @functools.cache
@@ -56,7 +58,8 @@ class Limits:
     Args:
         request_timeout: Seconds after which a request fails if there is no answer, and neither its bytes nor the peer's
             work have made progress.
-        connect_timeout: Seconds allowed for a new connection, from the first packet to the end of the hello.
+        connect_timeout: Seconds allowed for the first answer on a new connection, and again for the rest of its
+            handshake.
         ping_interval: Seconds of silence on a link after which a ping is sent.
         dead_after: Seconds of silence after which a peer is considered lost. It must exceed `ping_interval`.
         reconnect_min: Seconds before the first attempt to redial a lost link. The delay doubles with each failure.
@@ -69,9 +72,10 @@ class Limits:
         body_budget: Bytes of memory for all bodies that the node receives concurrently; further ones wait. The default
             is half of the available memory, but at most 16 GiB.
         max_batch: The maximum number of entries in one call.
-        max_unauthenticated: The maximum number of connections that have not proved the secret yet. Beyond that, an old
-            one is closed to make room for a new one.
-        max_links: The maximum number of links. Near the process's limit of open files, fewer are accepted.
+        max_unauthenticated: The maximum number of connections that have not proved the secret yet. Further ones wait,
+            and idle ones are closed to make room for them.
+        max_links: The number of links at which clients are refused; other nodes get 64 more. The default is two for
+            each MiB of the available memory, but at most 4,096. Near the limit of open files, fewer are accepted.
         outbox: Bytes of small frames that may queue for a peer that does not read, before its link is closed.
         spin: Seconds for which a waiting thread polls before it blocks, as long as polling pays off. 0 disables it.
         workers: The number of worker threads for each pool that blocks on a disk or a network.
@@ -92,7 +96,7 @@ class Limits:
     body_budget: int = field(default_factory=lambda: min(16 * GIB, memory() // 2))
     max_batch: int = 1_000_000
     max_unauthenticated: int = 128
-    max_links: int = 4096
+    max_links: int = field(default_factory=lambda: min(4096, memory() // _MEMORY_PER_LINK))
     outbox: int = 64 * MIB
     spin: float = 100e-6
     workers: int = 8

@@ -565,12 +565,16 @@ class PeerTable(Mapping[str, Peer], HtmlRepr):
             return True
         return time.monotonic() - link.retired_at > _DUPLICATE_GRACE
 
-    def expire(self, before: float, kept: Callable[[str], bool]) -> None:
-        """Remove the peers that were lost before this monotonic time."""
+    def expire(self, before: float, kept: Callable[[str], bool], capacity: int) -> None:
+        """Remove the peers that were lost before this monotonic time, and later ones while there are too many.
+
+        A lost peer takes as much memory as a connected one, because it keeps its last link.
+        """
         with self._lock:
-            for peer in list(self._peers.values()):
-                if peer.lost_at is not None and peer.lost_at < before and not kept(peer.global_id):
-                    del self._peers[peer.global_id]
+            lost = [(peer.lost_at, id) for id, peer in self._peers.items() if peer.lost_at is not None]
+            for lost_at, peer_id in sorted(lost):
+                if (lost_at < before or len(self._peers) > capacity) and not kept(peer_id):
+                    del self._peers[peer_id]
 
     def remove(self, peer_id: str) -> Peer | None:
         with self._lock:

@@ -89,10 +89,10 @@ def test_an_unexpected_error_is_reported_and_the_node_goes_on() -> None:
 def test_a_dialer_that_leaves_during_the_handshake_is_no_crash(monkeypatch: pytest.MonkeyPatch) -> None:
     handshake = tls.TlsStream.handshake
 
-    def too_late(stream: tls.TlsStream) -> bool:
+    def too_late(stream: tls.TlsStream, *received: memoryview) -> bool:
         if stream._tls.server_side:
             stream._socket.shutdown(socket.SHUT_WR)  # the next send gets EPIPE, as after a reset
-        return handshake(stream)
+        return handshake(stream, *received)
 
     with node("a") as (a, at_a), DefaultPolicy(limits=FAST) as b:
         seen: list[str] = []

@@ -62,6 +62,7 @@ class Link(Multiplexer):
     """One connection to another node."""
 
     __slots__ = (
+        "_answered_at",
         "_counted",
         "_owner",
         "_pinged_at",
@@ -97,6 +98,8 @@ class Link(Multiplexer):
         self.retired_at = 0.0
         self.credentials = LinkCredentials(dialed)
         self._owner = owner
+        self._answered_at = 0.0
+        """When a tick first saw that the dialed node has begun its part of the handshake."""
         self._pinged_at: float | None = None
         """When the silent peer was pinged."""
         self._ticks = 0
@@ -150,16 +153,16 @@ class Link(Multiplexer):
         if entry is not None and not getattr(entry[0], "done", False):
             entry[0].failed(lost)
 
-    def refuse(self, error: LailaError) -> None:
+    def refuse(self, error: LailaError, reason: str = "") -> None:
         """Send a goodbye with the reason and close the link.
 
-        Used when the peer violates the protocol or is no longer allowed.
+        Used when the peer violates the protocol, is no longer allowed, or finds no room.
         """
         with self.lock:
             if self.state is not LinkState.CLOSED and self.established:
                 self.session.goodbye(type(error).__name__, error.message)
                 self.flush_locked()
-        self.fail(error, type(error).__name__)
+        self.fail(error, reason or type(error).__name__)
 
     # ---- secrets ----
 
@@ -222,7 +225,11 @@ class Link(Multiplexer):
         if self.state is LinkState.CLOSED:
             return
         if self.state is not LinkState.OPEN:
-            if now - self.since > self._limits.connect_timeout:
+            # A dialer may have waited in the queue of a busy port. To give up just after its turn has come would waste
+            # the work of both sides.
+            if self.dialed and self.bytes_in and not self._answered_at:
+                self._answered_at = now
+            if now - (self._answered_at or self.since) > self._limits.connect_timeout:
                 self.fail(
                     Unreachable(
                         f"{self.address} did not finish the handshake in {self._limits.connect_timeout} s"
@@ -352,7 +359,7 @@ class Link(Multiplexer):
             return Unreachable(f"{self.address} ended the link before its hello: {text}; try again")
         return Unreachable(
             f"{self.address} ended the connection during the handshake: {text}; is it a laila node? One that has "
-            "reached max_links or its limit of open files does that too"
+            "reached its limit of open files does that too"
         )
 
     def abandon(self) -> None:

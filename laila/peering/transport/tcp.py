@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import errno
 import os
+import select
 import socket
 import ssl
 import time
@@ -22,7 +23,7 @@ from laila.system.keyring import Keyring, Role, Secret, keyring_of, role_of
 from laila.system.secret import new_secret
 
 UNRESOLVED = "the name does not resolve"
-_ACCEPTS_PER_EVENT = 8
+_ACCEPTS_PER_EVENT = 32
 _RENEW_AFTER = 24 * 3600.0
 _NO_DESCRIPTORS_PAUSE = 0.1
 _BACKPRESSURE_PAUSE = 0.01
@@ -181,11 +182,15 @@ class ServerSocket:
         self._socket = bind(protocol.host, protocol.port)
         protocol.port = self._socket.getsockname()[1]
         self._fd = self._socket.fileno()
+        self._queue = select.poll()
+        self._queue.register(self._fd, select.POLLIN)
         self._open = True
         reactor.add(self._fd, self, READ)
 
     def ready(self, mask: int) -> None:
         for _ in range(_ACCEPTS_PER_EVENT):
+            if not self._queue.poll(0):  # no connection must be closed to make room for nobody
+                return
             if not self._has_room():
                 self._pause(_BACKPRESSURE_PAUSE)
                 return

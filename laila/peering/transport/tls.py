@@ -21,6 +21,7 @@ import os
 import re
 import socket
 import ssl
+import weakref
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
@@ -30,12 +31,14 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey,
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from laila.errors import AuthenticationFailed
+from laila.peering.limits import MIB, memory
 from laila.peering.transport.pollers import forced
 from laila.system.authorities import authority_key, public_keys, signed_by
 from laila.system.identity import Identity, node_id
 from laila.system.keyring import Role
 
 if TYPE_CHECKING:
+    from laila.codec import Buffer
     from laila.peering.wire.frames import Event
     from laila.peering.wire.session import Session
 
@@ -45,7 +48,13 @@ BACKDATE = datetime.timedelta(hours=1)
 _CA_FROM = datetime.datetime(2020, 1, 1, tzinfo=datetime.UTC)
 _CA_UNTIL = datetime.datetime(2120, 1, 1, tzinfo=datetime.UTC)
 _DESCRIPTORS = "/proc/self/fd"
-_LARGE_RECORD = 16 * 1024
+_RECORD = 16 * 1024
+"""The most bytes that one TLS record holds."""
+BULK_AFTER = 16 * MIB
+"""Bytes of large reads and writes after which a stream may let its buffers grow."""
+_MEMORY_PER_BULK_STREAM = 64 * MIB
+_bulk_streams: weakref.WeakSet[TlsStream] = weakref.WeakSet()
+"""The streams whose buffers may grow, to about 700 KiB each."""
 _SEND_ROUNDS = 32
 """Number of writes to the socket before the thread turns to other work."""
 _CA_NAME = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "laila peers")])
@@ -208,6 +217,11 @@ class TlsStream:
 
     With an SSLSocket, OpenSSL makes two reads per 16 KiB record and one write per record; here one system call moves up
     to 64 KiB. A plain socket can also be polled cheaply, an SSLSocket cannot.
+
+    A memory buffer of OpenSSL never shrinks, so a link that was busy once would keep its size for good. The buffers
+    therefore get one record at a time. That makes large transfers a third slower, so a few streams that keep moving
+    large values are exempt, as many as the process's memory allows.
+
     Not thread safe: the link's lock guards it.
     """
 
@@ -218,8 +232,8 @@ class TlsStream:
         self._tls = context.wrap_bio(self._inbound, self._outbound, server_side=server)
         # `read` and `write` of an SSLObject only pass on to this object. Using it saves four calls for each request.
         self._records: Any = getattr(self._tls, "_sslobj", self._tls)
-        self.put = self._inbound.write
-        """Add ciphertext that was read from the socket."""
+        self._bulk_bytes = 0
+        self._is_bulk = False
         self._unsent: bytes | memoryview = b""
         self.established = False
         self.sent = 0
@@ -229,8 +243,9 @@ class TlsStream:
         """Whether there is ciphertext waiting to be written to the socket."""
         return bool(self._unsent or self._outbound.pending)
 
-    def handshake(self) -> bool:
-        """Continue the handshake, and return whether it is complete. Raises ssl.SSLError."""
+    def handshake(self, ciphertext: Buffer = b"") -> bool:
+        """Continue the handshake with bytes from the socket, and return whether it is complete. Raises ssl.SSLError."""
+        self._inbound.write(ciphertext)
         with contextlib.suppress(ssl.SSLWantReadError):
             self._tls.do_handshake()
             self.established = True
@@ -246,19 +261,24 @@ class TlsStream:
         assert finished is not None  # the handshake is complete
         return finished
 
-    def decrypt_into(self, session: Session) -> list[Event]:
+    def decrypt_into(self, session: Session, ciphertext: Buffer = b"") -> list[Event]:
         """Decrypt all complete records into the session, and return its events. Raises ssl.SSLError, ProtocolError."""
         tls = self._records
         events: list[Event] = []
+        if len(ciphertext) > _RECORD and not self._may_grow(len(ciphertext)):
+            for part in _parts(ciphertext):
+                events += self.decrypt_into(session, part)
+            return events
+        self._inbound.write(ciphertext)
         while True:
             room = session.want()
             try:
                 count: int = tls.read(len(room), room)  # given a buffer it counts
             except ssl.SSLWantReadError:
-                return events
+                return events + session.received(0)
             if not count:
                 raise ssl.SSLEOFError("closed")
-            if count >= _LARGE_RECORD:
+            if count >= _RECORD:
                 count = self._fill(room, count)
             events += session.received(count)
             # OpenSSL keeps back a part of a record only when the room was too small for it.
@@ -288,8 +308,11 @@ class TlsStream:
             if not left:
                 if session is not None and self.established:
                     for piece in session.output():
-                        self._records.write(piece)
-                data = self._outbound.read()
+                        if len(piece) <= _RECORD or self._may_grow(len(piece)):
+                            self._records.write(piece)
+                        else:
+                            data = b"".join([data, *map(self._encrypt, _parts(piece))])
+                data = b"".join((data, self._outbound.read())) if data else self._outbound.read()
                 if not data:
                     return True
             try:
@@ -306,6 +329,25 @@ class TlsStream:
                 return True
             rounds -= 1
         return False
+
+    def _encrypt(self, part: Buffer) -> bytes:
+        self._records.write(part)
+        return self._outbound.read()
+
+    def _may_grow(self, size: int) -> bool:
+        """Count a large read or write, and return whether a buffer may take it at once."""
+        if self._is_bulk:
+            return True
+        self._bulk_bytes += size
+        if self._bulk_bytes > BULK_AFTER and len(_bulk_streams) < memory() // _MEMORY_PER_BULK_STREAM:
+            _bulk_streams.add(self)
+            self._is_bulk = True
+        return self._is_bulk
+
+
+def _parts(data: Buffer) -> list[memoryview]:
+    view = memoryview(data)
+    return [view[start : start + _RECORD] for start in range(0, len(view), _RECORD)]
 
 
 _FAILURES = (

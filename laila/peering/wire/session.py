@@ -15,6 +15,7 @@ out.
 
 from __future__ import annotations
 
+from collections import deque
 from enum import Enum
 
 from laila.errors import DeadlineExceeded, ProtocolError
@@ -61,6 +62,9 @@ from laila.peering.wire.messages import (
 from laila.peering.wire.outbox import Outbox
 
 SCRATCH = 128 * 1024
+_spare: deque[memoryview] = deque(maxlen=8)
+"""Receive buffers of `SCRATCH` bytes. A session borrows one from `want` to `received`, so an idle link has none."""
+_NO_BUFFER = memoryview(b"")
 # These are needed for every message, and looking up members of an enum is slow.
 _REQUEST = int(FrameKind.REQUEST)
 _REPLY = int(FrameKind.REPLY)
@@ -94,11 +98,9 @@ class Session(Outbox):
     def __init__(self, hello: Hello) -> None:
         super().__init__(hello)
         self._enter(Phase.HELLO)
-        # Receive memory is allocated with the first bytes, so that a silent connection needs none.
-        self._scratch = bytearray()
-        self._view = memoryview(self._scratch)
-        self._start = 0
-        self._end = 0
+        self._view = _NO_BUFFER
+        self._incomplete = b""
+        """The start of a frame whose end has not arrived."""
         self._sink: IncomingBody | None = None
         self._sink_kind = 0
         self._chunk_left = 0
@@ -193,22 +195,19 @@ class Session(Outbox):
     # ---- bytes in -> events out ----
 
     def want(self) -> memoryview:
-        """The memory for the next bytes. Read at most its length into it, then call `received`."""
+        """The memory for the next bytes. Read at most its length into it, then call `received`, even with 0."""
         if self._sink is not None:
             return self._sink.view(self._chunk_left)
-        if not self._scratch:
-            self._scratch = bytearray(SCRATCH)
-            self._view = memoryview(self._scratch)
-        if self._start == self._end:
-            self._start = 0
-            self._end = 0
-            return self._view
-        if self._start and SCRATCH - self._end < MAX_FRAME:
-            count = self._end - self._start
-            self._scratch[:count] = self._scratch[self._start : self._end]
-            self._start = 0
-            self._end = count
-        return self._view[self._end :]
+        try:
+            view = _spare.pop()
+        except IndexError:
+            view = memoryview(bytearray(SCRATCH))
+        self._view = view
+        if not self._incomplete:
+            return view
+        count = len(self._incomplete)
+        view[:count] = self._incomplete
+        return view[count:]
 
     def received(self, count: int) -> list[Event]:
         """Handle `count` bytes that were read into `want()`. Raises ProtocolError when the other side broke the
@@ -219,12 +218,12 @@ class Session(Outbox):
             self._sink.advance(count)
             self._chunk_received(count, events)
             return events
-        start = self._start
-        end = self._end + count
-        self._end = end
+        view = self._view
+        start = 0
+        end = len(self._incomplete) + count
         try:
             while end - start >= HEADER_SIZE:
-                length, kind, flags, zero, request_id = HEADER.unpack_from(self._scratch, start)
+                length, kind, flags, zero, request_id = HEADER.unpack_from(view, start)
                 if kind in _BODIES:
                     start = self._start_chunk(kind, request_id, length, start + HEADER_SIZE, end, events)
                     continue
@@ -233,7 +232,7 @@ class Session(Outbox):
                 stop = start + HEADER_SIZE + length
                 if stop > end:
                     break
-                payload = self._view[start + HEADER_SIZE : stop].tobytes()
+                payload = view[start + HEADER_SIZE : stop].tobytes()
                 start = stop
                 if kind == _BATCH:
                     if request_id > MAX_REQUEST_ID - MAX_BATCH_ITEMS + 1:
@@ -252,7 +251,9 @@ class Session(Outbox):
                 else:
                     self._handle(kind, flags, request_id, payload, events)
         finally:
-            self._start = start
+            self._incomplete = view[start:end].tobytes() if start < end else b""
+            self._view = _NO_BUFFER
+            _spare.append(view)
         return events
 
     def _enter(self, phase: Phase) -> None:
