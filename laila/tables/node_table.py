@@ -6,6 +6,7 @@ import contextlib
 import os
 import threading
 import time
+import zlib
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
@@ -41,6 +42,7 @@ from laila.replication.links import Links, StillConnecting
 from laila.replication.served_names import pools_of, refuse_replica
 from laila.system.display.store_argument import StoreArgument
 from laila.system.forks import unlocked_in_child
+from laila.system.jitter import jitter
 from laila.system.keyring import Secret
 from laila.tables.retrying_table import is_transient
 
@@ -58,10 +60,20 @@ class _LockAnswer(NamedTuple):
     at: float
 
 
+class _Failure(NamedTuple):
+    at: float
+    instance: str
+    """Identifies the run of the node. After a restart it gets its clients back."""
+
+
 class NodeTable(Table):
     """The whole table of a pool, whichever application the address names. Raises BadConfig.
 
     It sends each call once. After a failure, the next call goes to another node.
+
+    Clients spread over the nodes: each picks one at random. Before that, all ask the first node for the table's id, so
+    that nodes with different tables are noticed. The calls on a lock go to the node that its name selects. Its clients
+    thus agree on one node, whose writes then never conflict.
     """
 
     def __init__(self, address: NodesAddress, secret: Secret | None, policy: Policy | None = None) -> None:
@@ -70,13 +82,14 @@ class NodeTable(Table):
         self.argument = StoreArgument(self.location)
         self._address = address
         self._pool = address.name
-        # Clients that agree on the first node send it all calls on a lock, which then never conflict.
         self._addresses = sorted(address.members())
         self._secret = secret
         self._mutex = unlocked_in_child(threading.Lock())
         self._links = Links(policy or local(), secret)
         self._pid = os.getpid()
-        self._preferred = 0
+        self._home: int | None = None
+        """The index of the node that this process has picked."""
+        self._avoided: dict[int, _Failure] = {}
         self._waiters = Waiters()
         self._id = ""
         self._last_lock_answer: _LockAnswer | None = None
@@ -171,11 +184,11 @@ class NodeTable(Table):
         return len(tables_by_node) > 1
 
     def submit_lock_calls(self, calls: Sequence[LockCall], reply: Reply) -> Submission:
-        index, peer = self._connected()
+        index, peer = self._connected(zlib.crc32(calls[0].key.encode(errors="replace")))
         request = lock_request(self._pool, calls, several_nodes=len(self._addresses) > 1)
         future = peer.invoke(TABLE_SERVICE, request.to_wire())
         future.long_poll = calls[0].wait > 0
-        submission = _NodeSubmission(future, partial(self._avoid, index))
+        submission = _NodeSubmission(future, partial(self._avoid, index, peer))
 
         def ended(_: Future) -> None:
             try:
@@ -183,11 +196,11 @@ class NodeTable(Table):
                 self._require_same_locks(peer, answers.table)
             except LailaError as error:
                 if is_transient(error) and not submission.is_cancelled:
-                    self._avoid(index)
+                    self._avoid(index, peer)
                 reply(error)
                 return
             if submission.was_rerouted:  # it was only slow
-                self._preferred = index
+                self._avoided.pop(index, None)
             reply(answers)
 
         future.add_done_callback(ended)
@@ -216,18 +229,20 @@ class NodeTable(Table):
         buffers: Sequence[Buffer] = (),
         await_answer: _Await | None = None,
     ) -> tuple[Any, Sequence[Buffer]]:
-        index, peer = self._connected()
+        index, peer = self._connected(self._home or 0)
         try:
             if peer.global_id not in self._checked:
                 self._require_same_table(peer, create=request.do in ("info", "put"))
+            if self._home is None and self._id and not any(map(self._may_yet_answer, range(index))):
+                self._home = jitter.randrange(len(self._addresses))
             return _ask(peer, request, shape, buffers, await_answer)
         except LailaError as error:
             if is_transient(error):
-                self._avoid(index)
+                self._avoid(index, peer)
             raise
 
-    def _avoid(self, index: int) -> None:
-        self._preferred = index + 1
+    def _avoid(self, index: int, peer: Peer) -> None:
+        self._avoided[index] = _Failure(time.monotonic(), peer.instance)
         with contextlib.suppress(Closed):  # the program is exiting
             self._links.redial(self._addresses[index])  # a load balancer may choose another node
 
@@ -236,17 +251,35 @@ class NodeTable(Table):
             if self._pid != os.getpid():
                 self._links = Links(local(), self._secret)
                 self._pid = os.getpid()
+                self._home = None
             return self._links
 
-    def _connected(self) -> tuple[int, Peer]:
+    def _may_yet_answer(self, index: int) -> bool:
+        """Whether a node was passed over only because its first handshake had not ended."""
+        try:
+            self._links.peer(self._addresses[index])
+        except LailaError as error:
+            return isinstance(error, StillConnecting)
+        return index not in self._avoided
+
+    def _connected(self, start: int) -> tuple[int, Peer]:
+        """Return the first connected node from `start` on that has not failed, or else the one that failed first."""
         links = self._own_links()
         errors = []
+        failed = []
         for offset in range(len(self._addresses)):
-            index = (self._preferred + offset) % len(self._addresses)
+            index = (start + offset) % len(self._addresses)
             try:
-                return index, links.peer(self._addresses[index])
+                peer = links.peer(self._addresses[index])
             except LailaError as error:
                 errors.append(error)
+                continue
+            failure = self._avoided.get(index)
+            if failure is None or failure.instance != peer.instance:
+                return index, peer
+            failed.append((failure.at, index, peer))
+        if failed:
+            return min(failed)[1:]
         refusals = [error for error in errors if not is_transient(error)]
         if 2 * len(refusals) > len(errors):  # the others are down, and would hardly answer differently
             raise refusals[0]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import signal
 import threading
 import time
+import zlib
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
@@ -205,7 +206,9 @@ class TestOnReplicas(OnSeveralNodes):
         with connect(url) as service, connect(url) as standby, ThreadPoolExecutor(1) as thread:
             hold = service.lock("a").acquire(SOON)
             waiting = thread.submit(standby.lock("a").acquire, SOON * 3)
-            first, second, third = sorted(members, key=lambda node: node.address)
+            ordered = sorted(members, key=lambda node: node.address)
+            start = zlib.crc32(hold.call.key.encode()) % len(ordered)
+            first, second, third = ordered[start:] + ordered[:start]
             first.signal(signal.SIGSTOP)
             try:
                 await_renewal()

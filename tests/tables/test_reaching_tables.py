@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
@@ -10,9 +12,10 @@ import pytest
 
 import laila
 from laila.errors import AccessDenied, BadConfig, BadValue, Busy, StorageError, UnknownPool
+from laila.locks import LockService, table_lock
 from laila.peering.verbs.long_poll import LongPolls
 from laila.peering.verbs.table_operations import TABLE_SERVICE
-from laila.pools import MemoryPool, SqlitePool
+from laila.pools import FilesystemPool, MemoryPool, SqlitePool
 from laila.pools.backends.s3 import S3Backend
 from laila.system.authorities import credential
 from laila.system.keyring import Keyring, Role
@@ -46,6 +49,63 @@ def test_nodes_with_pools_of_their_own_are_refused() -> None:
             table.get(["tasks/a"])
         with pytest.raises(BadConfig, match="a pool that all nodes share"):
             table.put("tasks/a", None)
+
+
+def connect_to_all(nodes: list[laila.Policy]) -> None:
+    for node in nodes:
+        laila.add_peer(node.communication.connections[0].address, SECRET)
+
+
+def busiest(nodes: list[laila.Policy], call: Callable[[], object]) -> int:
+    """Return the index of the node that gets the most requests while `call` is repeated."""
+
+    def counts() -> list[int]:
+        return [sum(link.requests_in for link in node.communication.links()) for node in nodes]
+
+    before = counts()
+    for _ in range(5):
+        call()
+    growth = [now - then for now, then in zip(counts(), before, strict=True)]
+    return growth.index(max(growth))
+
+
+def test_clients_spread_over_the_nodes() -> None:
+    pool = MemoryPool()
+    with serving(pool, pool, pool) as (address, nodes):
+        connect_to_all(nodes)
+        used = set()
+        for _ in range(80):
+            with open_table(address, SECRET) as table:
+                used.add(busiest(nodes, partial(table.get, ["tasks/a"])))
+            if len(used) == len(nodes):
+                break
+        assert used == {0, 1, 2}
+
+
+def test_spreading_does_not_split_clients_between_different_pools() -> None:
+    pools = [MemoryPool(), MemoryPool()]
+    with serving(*pools) as (address, nodes):
+        connect_to_all(nodes)
+        for number in range(30):
+            with open_table(address, SECRET) as table, contextlib.suppress(BadConfig):
+                table.put(f"tasks/{number}", None)
+        assert not all(pool.table.names("tasks") for pool in pools)
+
+
+def test_the_clients_of_a_lock_agree_on_a_node_and_locks_spread(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def node_of(service: LockService, name: str) -> int:
+        return busiest(nodes, lambda: service.lock(name).acquire(60).release())
+
+    monkeypatch.setattr(table_lock, "MAX_PATIENCE", 600.0)
+    with serving(*(FilesystemPool(tmp_path / "pool") for _ in range(3))) as (address, nodes):
+        connect_to_all(nodes)
+        connect = partial(laila.locks.connect, address, secret=SECRET, ttl=600, timeout=60)
+        with connect() as one, connect() as other:
+            used = [node_of(one, name) for name in "abcdefgh"]
+            assert used == [node_of(other, name) for name in "abcdefgh"]
+        assert set(used) == {0, 1, 2}
 
 
 def test_a_node_applies_roles_and_access_rules() -> None:
@@ -102,7 +162,10 @@ def test_a_wait_that_a_node_has_no_room_for_becomes_a_read(monkeypatch: pytest.M
 def test_a_wait_goes_on_at_another_node() -> None:
     pool = MemoryPool()
     with ThreadPoolExecutor(1) as thread, serving(pool, pool) as (address, nodes):
+        connect_to_all(nodes)
         with open_table(address, SECRET) as table:
+            if busiest(nodes, partial(table.get, ["tasks/a"])) == 1:
+                nodes.reverse()
             for node in nodes:
                 waiting = thread.submit(table.wait, "tasks/a", None, 60)
                 wait_until(lambda: pool.changes.by_key)
