@@ -19,6 +19,7 @@ from tools.lib.benchmarks import (
     command_group,
     command_works,
     controller_group,
+    crowd_group,
     data_group,
     environments,
     lock_group,
@@ -44,6 +45,7 @@ from tools.lib.benchmarks.table import report
 ROOT = Path(__file__).resolve().parents[2]
 GROUPS = (
     peer_group.GROUP,
+    crowd_group.GROUP,
     artifact_group.GROUP,
     lock_group.GROUP,
     replica_group.GROUP,

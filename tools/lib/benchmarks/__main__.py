@@ -23,6 +23,7 @@ from . import (
     checker_group,
     command_group,
     controller_group,
+    crowd_group,
     data_group,
     environments,
     lock_group,
@@ -43,6 +44,7 @@ GROUPS: dict[str, Group] = {
     module.GROUP.name: module.GROUP
     for module in (
         peer_group,
+        crowd_group,
         artifact_group,
         lock_group,
         replica_group,
