@@ -158,8 +158,6 @@ class Daemon:
         for served in self.state.replicas:
             served.client.is_stopping = True
         executor.drain(LAST_STEP)  # for the transactions that have been proposed
-        for served in self.state.replicas:
-            served.end()
         self._grace = max(LAST_STEP, end - time.monotonic())
 
     def _open_policy(self) -> Policy:

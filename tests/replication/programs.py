@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import itertools
 import math
 from collections.abc import Callable, Sequence
@@ -13,7 +14,7 @@ from blake3 import blake3
 from msgspec.structs import replace
 
 from laila.errors import BadValue, Busy, Corrupt, LailaError, LinkError, MixedReplicas, NotLeader, RolledBack
-from laila.lab.checkers.operations import OK, UNKNOWN, Op
+from laila.lab.checkers.operations import FAIL, OK, UNKNOWN, Op
 from laila.replication import timeouts
 from laila.replication.admin import Admin
 from laila.replication.client import Batch, Client, Value
@@ -216,7 +217,16 @@ class Programs:
             batch.require(key, ABSENT if row is None else row.revision)
         batch.put(key, Value([self.value(number, large=self._chance.random() < 0.3)]))
         finish = self._begin(client, kind, key, [number_in(row), number] if kind == "cas" else number)
-        committed = client.commit(batch) is not None
+        position, may_be_repeated = len(self.history) - 1, self._cluster.loss > 0
+        try:
+            committed = client.commit(batch) is not None
+        except LailaError as error:
+            # No read may then find its value. Unlike a real link, a lossy network here runs a request twice.
+            if getattr(error, "executed", "") == "no" and not may_be_repeated:
+                self.history[position] = dataclasses.replace(
+                    self.history[position], outcome=FAIL, end=self._cluster.now
+                )
+            raise
         finish(committed if kind == "cas" else None)
 
     def _use_the_list(self, client: Client) -> None:
