@@ -15,7 +15,7 @@ from laila.replication.states import BEHIND, OK
 from tests.replication import disk_trials
 from tests.replication.cluster import Cluster, Machine
 from tests.replication.invariants import HUNG
-from tests.replication.scripts import admin, followers, head, large_value, member, read, state, write
+from tests.replication.scripts import admin, digest, followers, head, large_value, member, read, state, write
 
 pytestmark = pytest.mark.linux
 
@@ -55,6 +55,17 @@ def test_a_leader_does_not_hand_over_to_a_hung_disk(world: Cluster) -> None:
     world.ask(leader, protocol.HandOver(ANY))
     assert world.leader() is healthy
     assert state(hung) == BEHIND
+
+
+def test_a_leader_does_not_wait_for_the_fetch_of_a_silent_follower(world: Cluster) -> None:
+    silent, refusing = followers(world)
+    silent.disk.hung_since = world.now
+    refusing.disk.starves_probe = True
+    write(world, {b"ekey": b"value"})  # the thread of the first waits for its log from now on
+    world.pass_time(HUNG)
+    value = large_value()
+    world.ask(head(world), protocol.Upload(ANY, b"lease", digest(value), len(value), 0, value, False))
+    assert world.ask(head(world), protocol.Spread(ANY, b"lease", ((digest(value), len(value)),))) == 0
 
 
 def test_a_leader_with_a_hung_disk_serves_reads_while_the_quorum_needs_it(world: Cluster) -> None:
