@@ -16,6 +16,7 @@ from typing import Any
 import laila
 import laila.locks
 import laila.pools
+from laila.cli.main import COMMANDS
 
 from . import slow_link
 from .replica_contender import LOCK_TTL, SERVERS, Place, ReplicaContender, Update
@@ -76,7 +77,7 @@ class Laila(ReplicaContender):
 
     def run_backup_command(self, action: str, file: Path) -> None:
         """Run `laila backup create` or `restore`."""
-        if (Path(laila.__file__).parent / "cli/backups.py").exists():
+        if "backup" in COMMANDS:
             words = ["backup", action, *(f"--store={address}" for address in self.addresses)]
         else:  # a build that is given with --against
             words = ["replicas", action.replace("create", "backup")]
