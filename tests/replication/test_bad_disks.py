@@ -52,8 +52,11 @@ def test_a_leader_does_not_hand_over_to_a_hung_disk(world: Cluster) -> None:
     healthy, hung = sorted(followers(world), key=lambda machine: member(machine).raft.id)
     hung.disk.hung_since = world.now
     world.pass_time(HUNG)
-    world.ask(leader, protocol.HandOver(ANY))
-    assert world.leader() is healthy
+    raft = member(leader).raft.leader
+    assert raft is not None
+    world.until(lambda: not any(one.silent for one in raft.followers.values()), "they never answer alike")
+    member(leader).lead().hand_over(set(raft.followers))
+    assert raft.successor == member(healthy).raft.id
     assert state(hung) == BEHIND
 
 
