@@ -27,12 +27,15 @@ def add_spools(config: NodeConfig, policy: Policy, replicated: Mapping[str, Serv
         if directory is None or pool.kind not in (_FILESYSTEM, REPLICATED):
             continue
         is_local = mount_of(directory).one_kernel
-        spool = Spool(directory, config.limits.max_body) if is_local else _in_state_directory(config)
+        if is_local:
+            spool: Spool | None = Spool(directory, config.limits.max_body, is_lasting=served is not None)
+        else:
+            spool = _in_state_directory(config)
         policy.memory.pool(pool.name).backend.spool = spool
         if served and spool:
             if is_local:
                 spool.hangs = served.service.disk_hangs
-            served.client.disk = spool, served.service.values
+            served.client.disk = spool, served.service
 
 
 def _in_state_directory(config: NodeConfig) -> Spool | None:

@@ -19,7 +19,7 @@ import hashlib
 import os
 import struct
 import zlib
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from typing import Any, BinaryIO, cast
 
@@ -108,10 +108,21 @@ def write_in_pieces(descriptor: int, key: bytes, record: Encoded) -> None:
 
 def packed_size(key: bytes, record: Encoded) -> int:
     """Return the size of a record's file, without reading its buffers."""
-    size = _FIXED.size + 8 * len(record.buffers) + len(key) + len(record.head)
-    for buffer in record.buffers:
-        size += -size % _ALIGNMENT + nbytes_of(buffer)
-    return size
+    sizes = [*map(nbytes_of, record.buffers)]
+    if not sizes:
+        return _FIXED.size + len(key) + len(record.head)
+    return buffer_positions(key, len(record.head), sizes)[-1] + sizes[-1]
+
+
+def buffer_positions(key: bytes, head_size: int, sizes: Sequence[int]) -> list[int]:
+    """Return where buffers of these sizes begin in a record's file."""
+    positions = []
+    position = _FIXED.size + 8 * len(sizes) + len(key) + head_size
+    for size in sizes:
+        position += -position % _ALIGNMENT
+        positions.append(position)
+        position += size
+    return positions
 
 
 def unpack(data: Buffer | Extent, key: bytes, path: Path | str, *, crc: bool = True) -> Encoded:

@@ -8,7 +8,7 @@ Requests are msgspec records. Decoding one validates it, in less time than msgpa
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 from typing import Annotated, Any, ClassVar, Literal, NamedTuple, Union
 
 import msgspec
@@ -33,6 +33,7 @@ from laila.replication.commands import (
     unpack,
 )
 from laila.replication.raft.messages import MAX_MEMBERS, Address, AppendRequest, Id, Membership, Message
+from laila.system.files.extents import Extent
 from laila.system.keyring import Role
 
 ANY = ""
@@ -218,6 +219,18 @@ class Spread(WriteRequest, frozen=True, tag="spread", omit_defaults=True):
     lease: Token
     values: LargeValues
     frees_space: bool = False
+
+
+class Adopt(Request, frozen=True, tag="adopt"):
+    """Has a node's member take large values that the node has on its disk. No link carries this request.
+
+    `values` has the pieces of each, by its digest and size. With `if_leading`, only a leader takes them.
+    """
+
+    lease: Token
+    values: Mapping[tuple[bytes, int], Sequence[Buffer | Extent]]
+    frees_space: bool
+    if_leading: bool
 
 
 class Release(WriteRequest, frozen=True, tag="release"):

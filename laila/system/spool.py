@@ -3,6 +3,9 @@
 A value that arrives is written to a temporary file without a name, so nothing is left of it even after kill -9. A value
 that is stored on this machine is read from its own file, which stays open in case the value is replaced meanwhile.
 
+A replica takes such a file as its own, so that the value is written only once. For that, the file has gaps from the
+start, where the stored form has a header and padding.
+
 Files are read and written rather than mapped: a disk error is then an exception instead of SIGBUS, and no thread waits
 for the disk unless it means to. A value is read several times, such as for its digest and to send it. So the digest of
 each block is kept in memory, and a disk that returns other bytes the next time causes an error.
@@ -21,11 +24,11 @@ import tempfile
 import threading
 import weakref
 from bisect import bisect_right
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from itertools import accumulate
 from pathlib import Path
-from typing import ClassVar
+from typing import IO, ClassVar
 
 from blake3 import blake3
 
@@ -33,7 +36,14 @@ from laila.codec import Buffer
 from laila.errors import StorageError
 from laila.system import buffers
 from laila.system.activity import Activity, checkpoint, contribute_to
-from laila.system.files.durable_files import reported, write_all
+from laila.system.files.durable_files import (
+    closing,
+    fdatasync,
+    open_directory,
+    reported,
+    start_writing,
+    write_all,
+)
 from laila.system.files.extents import BLOCK, THRESHOLD, Extent
 from laila.system.files.reserve import kept_free
 from laila.system.open_files import leaves_room_for_files
@@ -42,6 +52,8 @@ COLLECT_INTERVAL = 30.0
 """Seconds without a job after which open files cause a garbage collection."""
 _SMALL_RECORD = 64 << 10
 """A record of up to this size is not worth an open file."""
+_SYNC_STEP = 32 * BLOCK
+"""The most unsynced bytes of a lasting file. More could delay an fsync of a replica's log for long."""
 _FILE_COST = 1500
 _BLOCK_COST = 150
 """Bytes of memory for an open file, and for the digest of each of its blocks."""
@@ -55,6 +67,7 @@ class Spool:
     Attributes:
         max_in_memory: The largest value that is kept in memory after all if it gets no file, as on a full disk.
         threshold: The bytes of one call's values beyond which they stay on disk.
+        is_lasting: Whether its pool may keep the temporary files; see `link_file`.
         descriptors: The descriptors of its open files.
         transfers: Advances with every call that uses its files. The calls that wait behind those do not time out.
         hangs: Tells without blocking whether its disk is known not to respond. Values then pass through memory.
@@ -64,7 +77,8 @@ class Spool:
     _temporary: ClassVar[weakref.WeakKeyDictionary[BlockFile, int]] = weakref.WeakKeyDictionary()
     """The temporary files of all spools, each with the device that it is on."""
 
-    def __init__(self, directory: Path, max_in_memory: int) -> None:
+    def __init__(self, directory: Path, max_in_memory: int, *, is_lasting: bool = False) -> None:
+        self.is_lasting = is_lasting
         self.directory = directory
         self.max_in_memory = max_in_memory
         self.threshold = min(THRESHOLD, max_in_memory)
@@ -87,7 +101,7 @@ class Spool:
         The disk must have room for every temporary file and for a second copy of it, which its pool is going to write.
         """
         with reported(f"keep a large value in {self.directory}"):
-            with tempfile.TemporaryFile(dir=self.directory, prefix=".spool-", buffering=0) as opened:
+            with self._open_nameless() as opened:
                 file = self.adopt(opened.fileno(), size)
                 device = os.fstat(opened.fileno()).st_dev
             room = self.room()
@@ -134,6 +148,14 @@ class Spool:
             reason="hung",
             executed="no",
         )
+
+    def _open_nameless(self) -> IO[bytes]:
+        if self.is_lasting and hasattr(os, "O_TMPFILE"):
+            # `tempfile` adds O_EXCL, with which the file could never get a name.
+            with contextlib.suppress(OSError):
+                descriptor = os.open(self.directory, os.O_TMPFILE | os.O_RDWR | os.O_CLOEXEC, 0o666)
+                return os.fdopen(descriptor, "r+b", buffering=0)
+        return tempfile.TemporaryFile(dir=self.directory, prefix=".spool-", buffering=0)
 
     def no_room(self, size: int, room: int) -> StorageError:
         return StorageError(
@@ -188,6 +210,10 @@ class BlockFile:
         self._descriptor = descriptor
         self._digests: dict[int, bytes] = {}
         self._last_block: memoryview | None = None
+        self._starts = [0]
+        self._positions: Sequence[int] = [0]
+        """Where each part begins in the content, and where in the file."""
+        self._is_linked = False
         self._in_use = threading.Lock()
         spool.descriptors.add(descriptor)
         self.close = weakref.finalize(self, spool.submit, partial(_close, spool, descriptor, self._in_use))
@@ -201,6 +227,43 @@ class BlockFile:
     def content(self) -> Extent:
         return Extent(self, 0, self.size)
 
+    def lay_out(self, sizes: Sequence[int], positions: Sequence[int]) -> None:
+        """Keep the parts of the content, which have these sizes, at these positions. Call it before the first write."""
+        self._starts = list(accumulate(sizes[:-1], initial=0))
+        self._positions = positions
+
+    def link(self, path: Path, pieces: Sequence[Buffer | Extent]) -> bool:
+        """Make the file consist of these pieces, and give it a name. Raises OSError.
+
+        Return False unless its whole content is among them, and already in place. The others then fill its gaps.
+        """
+        gaps = []
+        offset = 0
+        position = 0
+        for piece in pieces:
+            if not isinstance(piece, Extent):
+                gaps.append((position, piece))
+            elif piece == Extent(self, offset, len(piece)) and self._is_at(piece, position):
+                offset += len(piece)
+            else:
+                return False
+            position += len(piece)
+        with self._in_use:
+            self._require_open()
+            if offset != self.size or self._is_linked:  # a stored value must not change
+                return False
+            try:
+                with closing(open_directory(path.parent)) as directory:
+                    os.link(f"/proc/self/fd/{self._descriptor}", path.name, dst_dir_fd=directory)
+            except OSError:  # it is on another disk, or the system cannot name it
+                return False
+            self._is_linked = True
+            for position, piece in gaps:
+                self._write_at(position, piece)
+            if self._last_block is not None:
+                self._write(self.written, self._last_block)
+        return True
+
     def end_with(self, block: memoryview) -> None:
         """Add the last block without waiting for the disk. It stays in memory."""
         self._last_block = block
@@ -212,7 +275,11 @@ class BlockFile:
             self._require_open()
             if (room := self.spool.room()) < len(block):  # others have filled the disk since
                 raise self.spool.no_room(self.size, room + self.written)
-            write_all(self._descriptor, block)
+            self._write(self.written, block)
+            if self.spool.is_lasting and not (self.written + len(block)) % _SYNC_STEP:
+                fdatasync(self._descriptor)
+            elif self.spool.is_lasting:
+                start_writing(self._descriptor, self.written)
         self.written += len(block)
         contribute_to(self.spool.transfers)
 
@@ -226,7 +293,9 @@ class BlockFile:
         with reported(f"read a large value in {self.spool.directory}"):
             with self._in_use:
                 self._require_open()
-                data = os.pread(self._descriptor, size, offset)
+                data = b"".join(
+                    os.pread(self._descriptor, length, at) for at, length in self._ranges(offset, size)
+                )
             digest = blake3(data).digest()
             if len(data) != size or self._digests.setdefault(index, digest) != digest:
                 raise OSError(errno.EIO, "its file has changed on the disk")
@@ -235,9 +304,36 @@ class BlockFile:
         _last_read.data = data
         return memoryview(data)
 
+    def _ranges(self, offset: int, size: int) -> Iterator[tuple[int, int]]:
+        """Yield the position and the length of each range of the file that has some of this content."""
+        end = offset + size
+        while offset < end:
+            following = bisect_right(self._starts, offset)
+            stop = min([end, *self._starts[following : following + 1]])
+            yield self._positions[following - 1] + offset - self._starts[following - 1], stop - offset
+            offset = stop
+
+    def _is_at(self, piece: Extent, position: int) -> bool:
+        return list(self._ranges(piece.offset, len(piece))) == [(position, len(piece))]
+
+    def _write(self, offset: int, data: memoryview) -> None:
+        for position, length in self._ranges(offset, len(data)):
+            self._write_at(position, data[:length])
+            data = data[length:]
+
+    def _write_at(self, position: int, data: Buffer) -> None:
+        os.lseek(self._descriptor, position, os.SEEK_SET)
+        write_all(self._descriptor, data)
+
     def _require_open(self) -> None:
         if self.closed:  # the descriptor may belong to another file by now
             raise OSError(errno.EBADF, "its transfer has ended")
+
+
+def link_file(path: Path, pieces: Sequence[Buffer | Extent]) -> bool:
+    """Create a file of these pieces from the temporary one that has them, if that needs no copy. Raises OSError."""
+    file = next((piece.file for piece in pieces if isinstance(piece, Extent)), None)
+    return isinstance(file, BlockFile) and file.link(path, pieces)
 
 
 def _close(spool: Spool, descriptor: int, in_use: threading.Lock) -> None:

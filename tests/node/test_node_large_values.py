@@ -6,6 +6,8 @@ import contextlib
 import os
 import re
 import zlib
+from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
 import numpy as np
@@ -19,13 +21,14 @@ from laila.peering.peer import RemoteMemory
 from laila.pools.entries import MAX_HEAD
 from laila.replication.addresses import NodesAddress
 from laila.tables.node_table import NodeTable
-from tests.node.replicated_nodes import configure, leader_first, start
+from tests.node.replicated_nodes import configure, leader_first, replica_of, start
 from tests.support.running_nodes import Nodes, Running
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.disk]  # a relay has no spool in memory
 NAMELESS = re.compile(r"(?<!-shm) \(deleted\)$")  # one such file belongs to SQLite
 LIMITS = ("--limits", "max_body=1MiB")
+SIZE = 4 * MIB
 
 
 def large() -> bytes:
@@ -118,3 +121,56 @@ def test_a_replicated_pool(nodes: Nodes) -> None:
                 file.write(bytes(100))
             read = app.peers[app.add_peer(node.address, nodes.secret)].remember(entry_id).data
             assert zlib.crc32(read) == zlib.crc32(value)  # pytest would take minutes to show a difference
+
+
+def cost_of(write: Callable[[], object], node: Running, other: Running) -> tuple[int, int]:
+    """Return how often a node has written `SIZE` bytes for a call, and how often the other one has sent it as many."""
+
+    def counters() -> tuple[int, int, int]:
+        words = Path(f"/proc/{node.process.pid}/io").read_text().split()
+        written = int(words[words.index("wchar:") + 1])  # it does not count `send`
+        return replica_of(node)["term"], written, node.links()[other.name]["bytes_in"]
+
+    def attempt() -> tuple[int, int] | None:
+        before = counters()
+        write()
+        elections, written, received = (now - then for now, then in zip(counters(), before, strict=True))
+        return None if elections else (round(written / SIZE), round(received / SIZE))
+
+    return wait_until(attempt, "a write without an election")
+
+
+@pytest.mark.linux
+def test_a_node_s_replica_keeps_the_value_that_the_node_has_received(nodes: Nodes) -> None:
+    def array(peer: RemoteMemory) -> None:
+        value = os.urandom(SIZE)
+        stored[peer.memorize(constant(value, ttl=600)).data] = value
+
+    def layers(peer: RemoteMemory) -> None:
+        value = ["x" * 50_000, *(os.urandom(SIZE // 30 + number) for number in range(30))]
+        stored[peer.memorize(constant(value)).data] = value
+
+    def conditional(peer: RemoteMemory) -> None:
+        entry = constant(value := os.urandom(SIZE))
+        peer.memorize(entry, if_absent=True).wait(60)
+        stored[entry.global_id] = value
+
+    def shards(peer: RemoteMemory) -> None:
+        values = [os.urandom(SIZE // 2) for _ in range(2)]
+        stored.update(zip(peer.memorize(list(map(constant, values))).data, values, strict=True))
+
+    leader, follower, third = leader_first(start(configure(nodes), *LIMITS))
+    third.stop()  # so each write waits for both others
+    stored: dict[str, object] = {}
+    with Policy() as app:
+        for node, other in (follower, leader), (leader, follower):
+            peer = app.peers[app.add_peer(node.address, nodes.secret)]
+            costs = [
+                cost_of(partial(write, peer), node, other) for write in (array, layers, conditional, shards)
+            ]
+            assert costs == [(1, 0), (1, 0), (1, 0), (2, 0)]  # the shards share a file, so they are copied
+        for node in follower, leader:
+            peer = app.peers[app.add_peer(node.address, nodes.secret)]
+            assert all(peer.remember(entry_id).data == value for entry_id, value in stored.items())
+            wait_until(lambda node=node: not nameless_files(node), "all files to be closed")
+            assert "is damaged" not in node.log_text()

@@ -38,7 +38,7 @@ from laila.system.files import mounts
 from laila.system.files.extents import BLOCK, Extent
 from laila.system.files.reserve import kept_free
 from laila.system.keyring import Role
-from laila.system.spool import BlockFile, Spool
+from laila.system.spool import BlockFile, Spool, link_file
 from tests.peering.hand_moved import QUIET, HandMovedPeer, hand_moved
 from tests.peering.support import SECRET, node
 from tests.support.waiting import wait_until
@@ -545,3 +545,23 @@ def test_a_repeated_field_gets_no_file_into_another_pool(site: Site) -> None:
     with hand_moved(site.port) as sender:
         sender.session.request(envelope, [LARGE])
         assert isinstance(unpack_error(send_until(sender, wire.Failure).envelope), BadValue)
+
+
+@pytest.mark.linux
+def test_a_lasting_file_gets_one_name_and_only_for_the_layout_that_it_has(tmp_path: Path) -> None:
+    file = Spool(tmp_path, MIB, is_lasting=True).create(BLOCK + 5)
+    file.lay_out([3, BLOCK + 2], [4, 9])
+    file.append(memoryview(LARGE[:BLOCK]))
+    file.end_with(memoryview(LARGE[BLOCK : BLOCK + 5]))
+    first, second = file.content[:3], file.content[3:]
+    path = tmp_path / "value"
+    for pieces in (
+        [b"head", first, b"-", second],
+        [b"head", first, b"--", second[:-1]],
+        [b"head", file.content],
+    ):
+        assert not link_file(path, pieces)
+    assert link_file(path, [b"head", first, b"--", second])
+    assert not link_file(tmp_path / "other", [b"HEAD", first, b"++", second])
+    assert path.read_bytes() == b"head" + LARGE[:3] + b"--" + LARGE[3 : BLOCK + 5]
+    assert bytes(file.content) == LARGE[: BLOCK + 5]

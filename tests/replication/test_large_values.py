@@ -374,3 +374,23 @@ def test_a_truncated_file_is_repaired(world: Cluster) -> None:
     )
     truncate()
     assert read(world, b"ekey") == value
+
+
+def test_a_member_adopts_only_what_has_its_digest(world: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    def link_file(path: Path, pieces: list[bytes]) -> bool:
+        return path.write_bytes(b"".join(pieces)) > 0
+
+    def adopt(data: bytes) -> int:
+        answers: list[object] = []
+        request = protocol.Adopt(ANY, b"lease", {(digest(b"right"), 5): [data]}, False, False)
+        follower.run(lambda: follower.replica.handle(request, answers.append))
+        world.until(lambda: answers, "no answer")
+        assert not list(follower.disk.metadata.glob("incoming/*"))
+        return files(follower)
+
+    follower = followers(world)[0]
+    assert adopt(b"wrong") == 0
+    monkeypatch.setattr(values, "link_file", link_file)
+    assert (adopt(b"wrong"), adopt(b"right")) == (0, 1)
+    follower.crash(power=True)
+    assert (follower.disk.metadata / "values" / digest(b"right").hex()).read_bytes() == b"right"

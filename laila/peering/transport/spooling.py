@@ -17,6 +17,8 @@ from laila.errors import StorageError
 from laila.peering.transport.channel import Channel
 from laila.peering.transport.memory_budget import Claim, MemoryBudget
 from laila.peering.wire.frames import FrameKind, IncomingBody, OutgoingBody
+from laila.peering.wire.messages import size_of_only_head
+from laila.pools.record_format import buffer_positions
 from laila.system.files.extents import BLOCK, Extent, pieces_of
 
 if TYPE_CHECKING:
@@ -44,6 +46,7 @@ class BodyWriter:
         failed: Callable[[StorageError], None],
     ) -> None:
         self._link = link
+        self._body = body
         self._key = kind, body.request_id
         self._table_size = body.size - file.size
         self._file = file
@@ -63,6 +66,8 @@ class BodyWriter:
         return self._table_size + min(file.written + WINDOW, last_block)
 
     def write(self, block: memoryview) -> None:
+        if not self._received and self._file.spool.is_lasting:  # only now has the whole table arrived
+            self._file.spool.submit(self._lay_out)
         self._received += len(block)
         if self._received == self._file.size:
             self._file.end_with(block)
@@ -71,6 +76,12 @@ class BodyWriter:
 
     def close(self) -> None:
         self._file.close()
+
+    def _lay_out(self) -> None:
+        """Give the buffers of a single entry the places that they have on a replica, which can then keep the file."""
+        body = self._body
+        if self._file.size > BLOCK and (head_size := size_of_only_head(body.envelope)) is not None:
+            self._file.lay_out(body.sizes, buffer_positions(b"", head_size, body.sizes))
 
     def _append(self, block: memoryview) -> None:
         try:

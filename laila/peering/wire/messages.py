@@ -8,6 +8,7 @@ their buffers are the message's buffers, and `counts` has the number of buffers 
 from __future__ import annotations
 
 import contextlib
+import io
 from collections.abc import Mapping, Sequence
 from enum import IntEnum
 from typing import Any, NamedTuple, cast
@@ -201,6 +202,24 @@ def unpack_preview(beginning: bytes) -> Call:
                 return op, name, route, {"pool": reader.unpack()}
             reader.skip()
     return op, name, route, None
+
+
+def size_of_only_head(envelope: bytes) -> int | None:
+    """Return the size of the head if a request writes one entry, or else None. It decodes no list, however long."""
+    with contextlib.suppress(ProtocolError, ValueError, msgpack.UnpackException):
+        (op, *_), offset = unpack_header(envelope)
+        reader = msgpack.Unpacker(io.BytesIO(envelope), max_array_len=0, max_map_len=0)
+        reader.read_bytes(offset)
+        if op is INVOKE:  # a conditional write has the same arguments in one of its fields
+            for _ in range(reader.read_map_header()):
+                if reader.unpack() == "items":
+                    break
+                reader.skip()
+        reader.read_array_header()
+        reader.skip()
+        if reader.read_array_header() == 1 and type(head := reader.unpack()) is bytes:
+            return len(head)
+    return None
 
 
 def unpack_batch(payload: bytes) -> tuple[Opcode, str | None, list[Any]]:

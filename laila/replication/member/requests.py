@@ -48,7 +48,7 @@ MAX_TASKS = 64
 MAX_POLLS = 10_000
 MAX_SNAPSHOTS = 32
 _POLLS = protocol.Changes, protocol.AwaitRow, protocol.AwaitLabels, protocol.GetForUpdate
-_TRANSFERS = protocol.Upload, protocol.Fetch, protocol.Pull, protocol.Inspect
+_TRANSFERS = protocol.Upload, protocol.Adopt, protocol.Fetch, protocol.Pull, protocol.Inspect
 """The requests that a member refuses while its disk hangs. Each would leave a thread behind that waits for it."""
 MAX_WATCH_LAG = 5000
 """The revisions after which a waiting watcher reads, although none concerns it. The history would leave it behind."""
@@ -73,7 +73,8 @@ class Requests:
         self._retention = member.retention
         self._transfers = member.transfers
         self._turns = Turns(self._table, self._tasks, host)
-        self._handlers = {kind: getattr(self, f"_{kind.__struct_config__.tag}") for kind in protocol.REQUESTS}
+        kinds: tuple[type[protocol.Request], ...] = (*protocol.REQUESTS, protocol.Adopt)
+        self._handlers = {kind: getattr(self, f"_{kind.__struct_config__.tag}") for kind in kinds}
         self._role = Role.NODE
         """The role of the current request."""
         self._running = Counter[tuple[Role, bool]]()
@@ -185,6 +186,20 @@ class Requests:
             self._member.exchange.room = self._member.housekeeping.free_bytes
         await self._in_background(lease, fetch)
         return values.keys() <= lease.verified.keys() or lease.progress
+
+    async def _adopt(self, reply: Reply, request: protocol.Adopt) -> None:
+        if self._member.leadership is not None:
+            self._reserve(request.lease, dict(request.values.keys()), frees_space=request.frees_space)
+        elif request.if_leading:
+            return
+        lease = self._retention.lease(WRITE, request.lease)
+        if lease.outcome is None:
+            lease.outcome = False  # a `Fetch` waits for this, and then pulls only what is still lacking
+            try:
+                for (digest, size), pieces in request.values.items():
+                    await self._transfers.adopt(lease, digest, size, pieces)
+            finally:
+                lease.outcome = None
 
     def _release(self, reply: Reply, request: protocol.Release) -> None:
         self._retention.end(WRITE, request.lease)

@@ -17,6 +17,7 @@ from typing import Any, Final, NamedTuple
 
 from blake3 import blake3
 
+from laila.codec import Buffer
 from laila.errors import BadValue, Busy, Corrupt, LailaError, NotFound, StorageError
 from laila.replication import protocol, timeouts
 from laila.replication.commands import Row
@@ -26,8 +27,10 @@ from laila.replication.member.tasks import Tasks
 from laila.replication.protocol import MAX_PIECES, Pieces
 from laila.replication.storage.directory import Directory
 from laila.replication.storage.values import IncomingValue, Piece
-from laila.replication.window import MAX_REQUESTS, MAX_WINDOW, Flight, Window
+from laila.replication.window import FULL_PIECE, MAX_REQUESTS, MAX_WINDOW, Flight, Window
+from laila.system import buffers
 from laila.system.files.durable_files import sync_directory
+from laila.system.files.extents import Extent, pieces_of
 
 log = logging.getLogger("laila.replication")
 
@@ -124,6 +127,26 @@ class Transfers:
             if incoming.is_complete:
                 lease.uploads.pop(key, None)
             return incoming.is_complete
+
+    async def adopt(
+        self, lease: ValueLease, digest: bytes, size: int, pieces: Sequence[Buffer | Extent]
+    ) -> None:
+        """Give a lease a value that this member's node has received. Its file is linked if possible, or else copied."""
+        if self._values.inode(digest):
+            return
+        incoming = IncomingValue(self._values.temporary(), digest, size)
+        with self._retention.working_for(lease, {}), contextlib.ExitStack() as stack:
+            stack.callback(incoming.discard)
+            if await self._tasks.run(partial(incoming.link, pieces)):
+                self._count(lease, size)
+                if not await self._tasks.run(incoming.is_damaged):
+                    await self._keep(lease, [incoming])
+                return
+            self.reserve(lease, {digest: size})
+            chunks = buffers.chunks(pieces_of(pieces), FULL_PIECE)
+            while not incoming.is_complete and not lease.has_ended:
+                chunk = await self._tasks.run(partial(next, chunks))
+                await self._write(lease, [Piece(incoming, incoming.received, chunk)])
 
     async def download(self, request: protocol.Download) -> Pieces:
         """Return a piece of a value, which is kept until its last piece has been read. Raises NotFound.
@@ -335,18 +358,22 @@ class Transfers:
             return [piece.value for piece in pieces if piece.value.is_damaged()]
 
         damaged = await self._tasks.run(write) if pieces else []
-        self._progress(lease, written := sum(len(piece.data) for piece in pieces))
-        lease.unwritten = max(0, lease.unwritten - written)
-        complete = [one for one, _, _ in pieces if one.is_complete and one not in damaged]
+        self._count(lease, sum(len(piece.data) for piece in pieces))
+        if complete := [one for one, _, _ in pieces if one.is_complete and one not in damaged]:
+            await self._keep(lease, complete)
+        return damaged
+
+    async def _keep(self, lease: ValueLease, complete: list[IncomingValue]) -> None:
+        """Give values to a lease, whose files are durable and intact."""
         for incoming in complete:
             lease.values[incoming.digest] = incoming.size
             self._retention.add(incoming)
-        if complete:
-            await self._tasks.run(partial(sync_directory, self._values.directory))
-            lease.verified.update(
-                (one.digest, one.size) for one in complete if self._values.inode(one.digest)
-            )
-        return damaged
+        await self._tasks.run(partial(sync_directory, self._values.directory))
+        lease.verified.update((one.digest, one.size) for one in complete if self._values.inode(one.digest))
+
+    def _count(self, lease: ValueLease, written: int) -> None:
+        self._progress(lease, written)
+        lease.unwritten = max(0, lease.unwritten - written)
 
     def _progress(self, lease: ValueLease, size: int) -> None:
         lease.progress += size

@@ -27,7 +27,9 @@ from laila.system.files.durable_files import (
     sync_directory,
     write_all,
 )
+from laila.system.files.extents import Extent
 from laila.system.files.mounts import mount_of
+from laila.system.spool import link_file
 
 READING = os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NONBLOCK
 _PIECE = 64 << 10
@@ -79,6 +81,16 @@ class IncomingValue:
                 drop_cached(descriptor, offset, len(piece))
         if self.is_discarded:  # while this job was waiting to run
             self.discard()
+
+    def link(self, pieces: Sequence[Buffer | Extent]) -> bool:
+        """Take the temporary file that has all pieces, if that needs no copy. Return whether it was taken."""
+        self._has_file = True
+        self._has_file = link_file(self.path, pieces)
+        if self._has_file:
+            with closing(open_shared(self.path, os.O_WRONLY)) as descriptor:
+                fdatasync(descriptor)
+            self.received = self.size
+        return self._has_file
 
     def is_damaged(self) -> bool:
         """Whether the value is complete, but its file does not have its digest."""
