@@ -47,8 +47,8 @@ from laila.system import buffers
 from laila.system.display import formatting
 from laila.system.files.durable_files import reported
 from laila.system.files.extents import BLOCK
-from laila.system.files.scratch import Scratch
 from laila.system.keyring import command_keyring
+from laila.system.scratch import Scratch
 from laila.system.spool import Spool
 
 MAX_ARRAY = 10_000

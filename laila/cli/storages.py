@@ -15,8 +15,8 @@ from laila.errors import BadConfig, NotFound
 
 if TYPE_CHECKING:
     from laila.pools.base import Pool
-    from laila.system.files.scratch import Scratch
     from laila.system.keyring import Secret
+    from laila.system.scratch import Scratch
     from laila.tables.opening import Storage
 
 STORE_ENV = "LAILA_STORE"
@@ -32,7 +32,7 @@ _LOCAL_KINDS = ("filesystem", "sqlite")
 def values_on_disk() -> Iterator[Scratch]:
     """Keep large values out of this command's memory, which it may share with a node. It is also a decorator."""
     from laila.peering.limits import memory
-    from laila.system.files.scratch import Scratch
+    from laila.system.scratch import Scratch
 
     scratch = Scratch(max_in_memory=memory() // 4)
     with scratch.in_use():

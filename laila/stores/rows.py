@@ -27,9 +27,9 @@ from laila.stores.keys import SAMPLE, StoreKeys
 from laila.system import buffers
 from laila.system.files.durable_files import reported
 from laila.system.files.maps import map_file
-from laila.system.files.scratch import temporary_map
 from laila.system.identity import Identity
 from laila.system.keyring import Secret
+from laila.system.scratch import temporary_map
 
 IN_MEMORY = 16 << 20
 """The size up to which a version is kept in memory. A larger one is in an anonymous file in TMPDIR."""

@@ -2,7 +2,7 @@
 
 Large buffers are anonymous maps, because the kernel can use huge pages for them: several times fewer page faults than
 with a bytearray of the same size. Their memory goes back to the system as soon as they are freed. In a command,
-the largest ones are maps of temporary files instead (files/scratch.py).
+the largest ones are maps of temporary files instead (scratch.py).
 """
 
 from __future__ import annotations

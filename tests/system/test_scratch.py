@@ -11,7 +11,7 @@ from laila.errors import StorageError
 from laila.system import buffers
 from laila.system.files.extents import THRESHOLD
 from laila.system.files.mounts import mount_of
-from laila.system.files.scratch import Scratch
+from laila.system.scratch import Scratch
 
 pytestmark = pytest.mark.linux
 TMPFS = "/dev/shm"  # noqa: S108  # nothing is written there
