@@ -12,8 +12,8 @@ from laila.errors import BadConfig
 KIB = 1024
 MIB = 1024 * KIB
 GIB = 1024 * MIB
-_MEMORY_PER_LINK = 512 * KIB
-"""An idle link takes at most a sixth of this. The rest is for pools and requests."""
+_MEMORY_PER_LINK = MIB
+"""An idle link takes up to 80 KiB, and full pools and the heaviest requests of a node leave little more than that."""
 
 
 @functools.cache
@@ -74,7 +74,7 @@ class Limits:
         max_batch: The maximum number of entries in one call.
         max_unauthenticated: The maximum number of connections that have not proved the secret yet. Further ones wait,
             and idle ones are closed to make room for them.
-        max_links: The number of links at which clients are refused; other nodes get 64 more. The default is two for
+        max_links: The number of links at which clients are refused; other nodes get 64 more. The default is one for
             each MiB of the available memory, but at most 4,096. Near the limit of open files, fewer are accepted.
         outbox: Bytes of small frames that may queue for a peer that does not read, before its link is closed.
         spin: Seconds for which a waiting thread polls before it blocks, as long as polling pays off. 0 disables it.

@@ -60,7 +60,7 @@ def test_large_values_arrive_intact(monkeypatch: pytest.MonkeyPatch, mib: int) -
             assert peer.remember("value").wait().data == value
 
 
-@pytest.mark.parametrize(("mib", "links"), [(128, 256), (512, 1024), (65536, 4096)])
+@pytest.mark.parametrize(("mib", "links"), [(128, 128), (512, 512), (65536, 4096)])
 def test_the_limit_of_links_follows_the_memory(monkeypatch: pytest.MonkeyPatch, mib: int, links: int) -> None:
     monkeypatch.setattr("laila.peering.limits.memory", lambda: mib * MIB)
     assert Limits().max_links == links
