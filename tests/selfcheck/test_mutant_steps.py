@@ -94,7 +94,7 @@ def test_correct_stores_with_more_members_pass(tmp_path: Path, nodes: int) -> No
 
 
 @pytest.mark.long
-def test_large_values_meet_disks_that_are_nearly_full(tmp_path: Path) -> None:
+def test_large_values_meet_bad_disks(tmp_path: Path) -> None:
     result = run_steps(replace(replicated(), state_mib=256), {"create-store", "large"}, tmp_path)
     if states(result)["large"] == "skipped":
         pytest.skip(evidence(result, "large"))

@@ -214,9 +214,9 @@ REPLICA_STEPS: tuple[Step, ...] = (
     ),
     _step(
         "large",
-        "large values share the room",
-        large_values.large_values_share_the_room,
-        "A large value must be stored if a majority has room for it, whoever leads and however many write at once. A "
+        "large values meet bad disks",
+        large_values.large_values_meet_bad_disks,
+        "A large value must be stored if a majority can take it, whoever leads and however many write at once. A "
         "write that is refused must say that it had no effect.",
     ),
 )

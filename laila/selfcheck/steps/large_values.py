@@ -1,14 +1,22 @@
-"""The step in which large values, which have a path of their own, meet disks that are nearly full."""
+"""The step in which large values, which have a path of their own, meet disks that hang or are nearly full."""
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 
+from laila.lab.drivers.base import unsupported_reason
+from laila.lab.drivers.capabilities import DiskThrottling
 from laila.lab.drivers.linux import disks
+from laila.lab.faults import fault_journal
+from laila.lab.faults.disk_faults import SlowFsync
 from laila.lab.faults.probes import run_script
+from laila.lab.faults.schedule import FaultSpec
+from laila.lab.run.load import aimed_faults
 from laila.lab.run.steps import SkipStep
+from laila.replication import timeouts
 from laila.selfcheck.nodes import ENTRY, store_of
 from laila.selfcheck.session import LailaSession
 from laila.selfcheck.steps import replicas
@@ -20,31 +28,42 @@ _WRITERS = 4
 _FITTING = 2
 
 
-def large_values_share_the_room(session: LailaSession) -> str:
-    """A full leader has a value stored that the others have room for. Of simultaneous writes, those that fit are."""
+def large_values_meet_bad_disks(session: LailaSession) -> str:
+    """A value is stored if the leader's disk is full or hangs. Of simultaneous writes, those that fit are stored."""
     if not disks.limited(session.driver.run):
         raise SkipStep("the nodes have no disks of their own that could be filled")
-    full = replicas.leader(session)
     prefix = f"{ENTRY}large-{session.rng.getrandbits(32):08x}"
-    keys = [f"{prefix}-{number}" for number in range(1 + _WRITERS)]
+    keys = [f"{prefix}-{number}" for number in range(2 + _WRITERS)]
+    can_hang = not unsupported_reason(session.driver, DiskThrottling)
+    wrong = _write_past_hung_disk(session, replicas.leader(session), keys[0]) if can_hang else []
+    full = replicas.leader(session)
     with _rooms(session, dict.fromkeys(session.names, 1.5) | {full: 0.25}):
-        _, wrong = _write_at_once(
-            session, keys[:1], fitting=1, where=f"all disks but that of {full}, the leader"
+        _, with_full_leader = _write_at_once(
+            session, keys[1:2], 1, f"all disks but that of {full}, the leader"
         )
     with _rooms(session, dict.fromkeys(session.names, _FITTING + 0.7)):
-        stored, also_wrong = _write_at_once(session, keys[1:], fitting=_FITTING, where="each disk")
-    session.fail_on(wrong + also_wrong, "large writes went wrong on disks that were nearly full")
+        stored, at_once = _write_at_once(session, keys[2:], _FITTING, "each disk")
+    session.fail_on(wrong + with_full_leader + at_once, "large writes went wrong on bad disks")
     for key in keys:
         replicas.must(session, full, "write", key=key, value=None)
     return (
-        f"{_SIZE // 10**6} MB were stored although {full}, the leader, was full; of {_WRITERS} such writes at once, "
-        f"{stored} were stored, and the others refused without effect"
+        f"{_SIZE // 10**6} MB were stored although the leader's disk was full{' or hung' if can_hang else ''}; of "
+        f"{_WRITERS} such writes at once, {stored} were stored, and the others refused without effect"
     )
 
 
-def _write_at_once(
-    session: LailaSession, keys: list[str], *, fitting: int, where: str
-) -> tuple[int, list[str]]:
+def _write_past_hung_disk(session: LailaSession, leader: str, key: str) -> list[str]:
+    """Write one large value while the leader's disk takes next to nothing. Return what went wrong."""
+    writer = next(node for node in session.names if node != leader)
+    spec = FaultSpec(SlowFsync.kind, {"kib": "4"}, groups=((leader,),))
+    time.sleep(2.5 * timeouts.CHECKPOINT)  # a checkpoint of earlier writes would notice the disk by itself
+    with fault_journal.injected(SlowFsync(aimed_faults(session.context), spec)):
+        outcome = replicas.op(session, writer, "write_large", key=key, size=_SIZE)
+    wait_for_voters(session, writer, len(session.names), f"after the disk of {leader} had hung")
+    return [] if outcome.ok else [f"a write failed while the disk of {leader}, the leader, hung: {outcome}"]
+
+
+def _write_at_once(session: LailaSession, keys: list[str], fitting: int, where: str) -> tuple[int, list[str]]:
     """Write a large value under each key. Return how many were stored, and what went wrong."""
 
     def write(position: int) -> tuple[bool, str]:
