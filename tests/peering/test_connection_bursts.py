@@ -167,5 +167,11 @@ def test_a_dialer_whose_turn_has_come_gets_time_to_finish() -> None:
                 link.tick(link.since + 900)
                 link.tick(link.since + 1800)
                 assert not link.closed
+                sock.sendall(b"\x03")
+                wait_until(link.peek)
                 link.tick(link.since + 2000)
+                assert not link.closed, "unread bytes are the dialer's own delay"
+            wait_until(lambda: link.bytes_in == 2)
+            with guest.communication.paused():
+                link.tick(link.since + 3100)
                 assert link.reason == "silent"

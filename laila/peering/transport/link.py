@@ -99,7 +99,7 @@ class Link(Multiplexer):
         self.credentials = LinkCredentials(dialed)
         self._owner = owner
         self._answered_at = 0.0
-        """When a tick first saw that the dialed node has begun its part of the handshake."""
+        """When a tick last saw that the handshake is not held up by the dialed node."""
         self._pinged_at: float | None = None
         """When the silent peer was pinged."""
         self._ticks = 0
@@ -225,9 +225,9 @@ class Link(Multiplexer):
         if self.state is LinkState.CLOSED:
             return
         if self.state is not LinkState.OPEN:
-            # A dialer may have waited in the queue of a busy port. To give up just after its turn has come would waste
-            # the work of both sides.
-            if self.dialed and self.bytes_in and not self._answered_at:
+            # A dialer may have waited in the queue of a busy port, or for its own busy process. To give up just after
+            # its turn has come would waste the work of both sides.
+            if self.dialed and ((self.bytes_in and not self._answered_at) or self.is_own_turn):
                 self._answered_at = now
             if now - (self._answered_at or self.since) > self._limits.connect_timeout:
                 self.fail(
