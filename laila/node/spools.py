@@ -35,6 +35,7 @@ def add_spools(config: NodeConfig, policy: Policy, replicated: Mapping[str, Serv
         if served and spool:
             if is_local:
                 spool.hangs = served.service.disk_hangs
+                spool.on_sync = served.service.values.count_sync
             served.client.disk = spool, served.service
 
 

@@ -22,6 +22,7 @@ import shutil
 import sys
 import tempfile
 import threading
+import time
 import weakref
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -52,8 +53,11 @@ COLLECT_INTERVAL = 30.0
 """Seconds without a job after which open files cause a garbage collection."""
 _SMALL_RECORD = 64 << 10
 """A record of up to this size is not worth an open file."""
-_SYNC_STEP = 32 * BLOCK
-"""The most unsynced bytes of a lasting file. More could delay an fsync of a replica's log for long."""
+_MAX_UNSYNCED = 32 * BLOCK
+_SYNC_SECONDS = 0.2
+"""How long a sync of a lasting file should take. The log and the probe of a replica wait behind it."""
+_MANY = 16
+"""Room is short if it does not suffice for this many values like the next one."""
 _FILE_COST = 1500
 _BLOCK_COST = 150
 """Bytes of memory for an open file, and for the digest of each of its blocks."""
@@ -71,6 +75,7 @@ class Spool:
         descriptors: The descriptors of its open files.
         transfers: Advances with every call that uses its files. The calls that wait behind those do not time out.
         hangs: Tells without blocking whether its disk is known not to respond. Values then pass through memory.
+        on_sync: Called whenever the disk has confirmed a part of a lasting file, and so does not hang.
     """
 
     _lock: ClassVar = threading.Lock()
@@ -85,6 +90,7 @@ class Spool:
         self.descriptors: set[int] = set()
         self.transfers = Activity()
         self.hangs: Callable[[], bool] = lambda: False
+        self.on_sync: Callable[[], None] = lambda: None
         self._jobs: queue.SimpleQueue[Callable[[], object] | None] = queue.SimpleQueue()
         threading.Thread(
             target=_run_jobs, args=(self._jobs, self.descriptors), name="laila-spool", daemon=True
@@ -95,11 +101,14 @@ class Spool:
         """Run a job in the spool's thread, after the earlier ones. This is safe under any lock and in a finalizer."""
         self._jobs.put(job)
 
-    def create(self, size: int) -> BlockFile:
+    def create(self, size: int, *, fits_memory: bool = False) -> BlockFile:
         """Return an empty temporary file for this many bytes. Raises StorageError.
 
         The disk must have room for every temporary file and for a second copy of it, which its pool is going to write.
+        On a replica that is short of room, a value that `fits_memory` gets no file: while it waits for its reservation,
+        it would take the room of the writes before it.
         """
+        copies = _MANY if fits_memory and self.is_lasting else 2
         with reported(f"keep a large value in {self.directory}"):
             with self._open_nameless() as opened:
                 file = self.adopt(opened.fileno(), size)
@@ -108,7 +117,7 @@ class Spool:
         with self._lock:
             others = [other for other, its_device in self._temporary.items() if its_device == device]
             room -= sum(2 * other.size - other.written for other in others if not other.closed)
-            if 2 * size <= room:
+            if copies * size <= room:
                 self._temporary[file] = device
                 return file
         file.close()
@@ -214,6 +223,8 @@ class BlockFile:
         self._positions: Sequence[int] = [0]
         """Where each part begins in the content, and where in the file."""
         self._is_linked = False
+        self._unsynced = 0
+        self._sync_step = 2 * BLOCK
         self._in_use = threading.Lock()
         spool.descriptors.add(descriptor)
         self.close = weakref.finalize(self, spool.submit, partial(_close, spool, descriptor, self._in_use))
@@ -276,10 +287,8 @@ class BlockFile:
             if (room := self.spool.room()) < len(block):  # others have filled the disk since
                 raise self.spool.no_room(self.size, room + self.written)
             self._write(self.written, block)
-            if self.spool.is_lasting and not (self.written + len(block)) % _SYNC_STEP:
-                fdatasync(self._descriptor)
-            elif self.spool.is_lasting:
-                start_writing(self._descriptor, self.written)
+            if self.spool.is_lasting:
+                self._write_back(len(block))
         self.written += len(block)
         contribute_to(self.spool.transfers)
 
@@ -303,6 +312,19 @@ class BlockFile:
         _last_read.digest = digest
         _last_read.data = data
         return memoryview(data)
+
+    def _write_back(self, size: int) -> None:
+        """Pass the last bytes on to the disk, and wait for it as often as keeps its queue short."""
+        self._unsynced += size
+        if self._unsynced < self._sync_step:
+            start_writing(self._descriptor, self.written)
+            return
+        began = time.monotonic()
+        fdatasync(self._descriptor)
+        seconds = max(time.monotonic() - began, _SYNC_SECONDS / 4)  # so the step grows fourfold at most
+        self._sync_step = min(int(self._unsynced * _SYNC_SECONDS / seconds), _MAX_UNSYNCED)
+        self._unsynced = 0
+        self.spool.on_sync()
 
     def _ranges(self, offset: int, size: int) -> Iterator[tuple[int, int]]:
         """Yield the position and the length of each range of the file that has some of this content."""

@@ -565,3 +565,30 @@ def test_a_lasting_file_gets_one_name_and_only_for_the_layout_that_it_has(tmp_pa
     assert not link_file(tmp_path / "other", [b"HEAD", first, b"++", second])
     assert path.read_bytes() == b"head" + LARGE[:3] + b"--" + LARGE[3 : BLOCK + 5]
     assert bytes(file.content) == LARGE[: BLOCK + 5]
+
+
+def test_a_slow_disk_gets_little_of_a_lasting_file_at_once_and_is_known_to_work(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    spool = Spool(tmp_path, MIB, is_lasting=True)
+    file = spool.create(4 * BLOCK)
+    synced_after = []
+    spool.on_sync = lambda: synced_after.append(file.written // BLOCK)
+    monkeypatch.setattr(os, "fdatasync", lambda _: time.sleep(0.45), raising=False)
+    for _ in range(4):
+        file.append(memoryview(LARGE[:BLOCK]))
+    file.close()
+    assert synced_after == [1, 2, 3]
+
+
+def test_a_value_that_fits_into_memory_leaves_the_last_room_of_a_replica_to_others(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    size = 1024 * MIB
+    spool = Spool(tmp_path, size, is_lasting=True)
+    leave_free(monkeypatch, 4 * size)
+    with pytest.raises(StorageError):
+        spool.create(size, fits_memory=True)
+    spool.create(size).close()
+    leave_free(monkeypatch, 20 * size)
+    spool.create(size, fits_memory=True).close()

@@ -165,7 +165,11 @@ class Values:
                 with closing(os.open(incoming.path, READING)) as descriptor:
                     fdatasync(descriptor)
             if incoming.is_complete or offset:  # a first piece waits for nothing
-                self.synced_pieces += 1
+                self.count_sync()
+
+    def count_sync(self) -> None:
+        """Note that the disk has confirmed a piece of a value. Any thread may call it."""
+        self.synced_pieces += 1
 
     def temporary(self) -> Path:
         """Return an unused path. Its content is removed when the directory is opened again."""
