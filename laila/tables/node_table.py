@@ -24,6 +24,7 @@ from laila.errors import (
     PeerLost,
     PoolClosed,
     ProtocolError,
+    StorageError,
     UnknownPool,
     Unreachable,
 )
@@ -41,6 +42,8 @@ from laila.replication.addresses import DEFAULT_POOL, NodesAddress, split_node
 from laila.replication.links import Links, StillConnecting
 from laila.replication.served_names import pools_of, refuse_replica
 from laila.system.display.store_argument import StoreArgument
+from laila.system.files.extents import THRESHOLD
+from laila.system.files.reserve import is_full
 from laila.system.forks import unlocked_in_child
 from laila.system.jitter import jitter
 from laila.system.keyring import Secret
@@ -130,8 +133,19 @@ class NodeTable(Table):
 
     def put(self, key: str, version: str | None, value: Buffer = b"", summary: bytes = b"") -> str | None:
         request = TableRequest("put", self._pool, [key], version, summary)
-        written: str | None = self._call(request, str | None, [value] if len(value) else ())[0]
-        return written
+        # A large value passes through the disk of its node, so another node may have room for it.
+        others = len(self._addresses) - 1 if len(value) > THRESHOLD else 0
+        buffers = [value] if len(value) else []
+        skip = 0
+        while True:
+            try:
+                written: str | None = self._call(request, str | None, buffers, skip=skip)[0]
+            except StorageError as error:
+                if skip == others or not is_full(error) or error.executed != "no":
+                    raise
+                skip += 1
+            else:
+                return written
 
     def delete(self, key: str, version: str) -> bool:
         return bool(self._call(TableRequest("delete", self._pool, [key], version), bool)[0])
@@ -228,8 +242,10 @@ class NodeTable(Table):
         shape: Any,
         buffers: Sequence[Buffer] = (),
         await_answer: _Await | None = None,
+        *,
+        skip: int = 0,
     ) -> tuple[Any, Sequence[Buffer]]:
-        index, peer = self._connected(self._home or 0)
+        index, peer = self._connected((self._home or 0) + skip)
         try:
             if peer.global_id not in self._checked:
                 self._require_same_table(peer, create=request.do in ("info", "put"))

@@ -8,6 +8,7 @@ import functools
 import uuid
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -36,10 +37,10 @@ def new_pool_at(url: str) -> str:
 
 
 @contextlib.contextmanager
-def serving(*pools: Pool) -> Iterator[tuple[str, list[laila.Policy]]]:
+def serving(*pools: Pool, **options: Any) -> Iterator[tuple[str, list[laila.Policy]]]:
     """Yield the address of nodes that each serve one of these pools as `cluster`, and the nodes."""
     with contextlib.ExitStack() as stack:
-        nodes = [stack.enter_context(node(f"node{number}")) for number in range(len(pools))]
+        nodes = [stack.enter_context(node(f"node{number}", **options)) for number in range(len(pools))]
         for (policy, _), pool in zip(nodes, pools, strict=True):
             policy.memory.extend(pool, "cluster")
         laila.activate_policy(stack.enter_context(laila.Policy()))

@@ -18,7 +18,10 @@ from laila.peering.verbs.table_operations import TABLE_SERVICE
 from laila.pools import FilesystemPool, MemoryPool, SqlitePool
 from laila.pools.backends.s3 import S3Backend
 from laila.system.authorities import credential
+from laila.system.files.extents import THRESHOLD
+from laila.system.jitter import jitter
 from laila.system.keyring import Keyring, Role
+from laila.system.spool import Spool
 from laila.tables import retrying_table
 from laila.tables.opening import open_pool, open_table
 from tests.peering.support import SECRET
@@ -80,6 +83,23 @@ def test_clients_spread_over_the_nodes() -> None:
             if len(used) == len(nodes):
                 break
         assert used == {0, 1, 2}
+
+
+def test_a_large_value_goes_to_a_node_that_has_room_for_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    value = bytes(THRESHOLD + 1)
+    monkeypatch.setattr(jitter, "randrange", lambda _: 0)
+    pools = [FilesystemPool(tmp_path) for _ in range(2)]
+    for pool in pools:
+        pool.backend.spool = Spool(tmp_path, 0)
+    limits = laila.Limits(max_body=THRESHOLD)
+    with serving(*pools, limits=limits) as (address, _), open_table(address, SECRET) as table:
+        monkeypatch.setattr(pools[0].backend.spool, "room", lambda: 0)
+        assert table.put("tasks/a", None, value)
+        monkeypatch.setattr(pools[1].backend.spool, "room", lambda: 0)
+        with pytest.raises(StorageError, match="twice its size"):
+            table.put("tasks/b", None, value)
 
 
 def test_spreading_does_not_split_clients_between_different_pools() -> None:
