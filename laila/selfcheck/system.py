@@ -54,6 +54,7 @@ from laila.selfcheck.nodes import (
 from laila.selfcheck.promises import ON_VOLUME, promises_of
 from laila.selfcheck.session import LailaSession
 from laila.selfcheck.stand_ins import volume_storage
+from laila.selfcheck.steps.large_values import MIN_STATE_MIB
 from laila.selfcheck.thresholds import NETWORKED, SHARED, LailaThresholds
 from laila.version import VERSION
 
@@ -263,6 +264,8 @@ class LailaSystem(System):
             chosen += steps.PEERING
         if store_of(topology):
             chosen += steps.REPLICA_STEPS + steps.MEMBERSHIP_STEPS
+        if topology.state_mib < MIN_STATE_MIB:
+            chosen = tuple(step for step in chosen if step.key != "large")
         if isinstance(topology.source, KubernetesSpec):
             return [step for step in chosen if step.key not in steps.NOT_ON_PODS]
         return chosen

@@ -52,7 +52,7 @@ def test_correct_nodes_pass_every_drill_and_leave_only_the_report(tmp_path: Path
     )  # it needs shifted clocks, and has its own test
     result, folder = run_check(topology, "process", tmp_path, steps=steps, thresholds=at_once)
     assert result.verdict is RunVerdict.OK, result.bad_steps or result.sentence
-    assert {step.key for step in result.steps if step.state != "ok"} <= {"full", "read-only", "large"}
+    assert {step.key for step in result.steps if step.state != "ok"} <= {"full", "read-only"}
     assert run_registry.runs() == []
     assert processes_of(result.run_id) == []
     files = {str(path.relative_to(folder)) for path in folder.rglob("*") if path.is_file()}

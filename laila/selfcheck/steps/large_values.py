@@ -23,6 +23,8 @@ from laila.selfcheck.steps import replicas
 from laila.selfcheck.steps.members import wait_for_voters
 from laila.system.concurrency import wait_until
 
+MIN_STATE_MIB = 256
+"""The size of the disks that the nodes need for this step."""
 _SIZE = 12_000_000
 _WRITERS = 4
 _FITTING = 2
@@ -70,10 +72,10 @@ def _write_at_once(session: LailaSession, keys: list[str], fitting: int, where: 
         node = session.names[position % len(session.names)]
         outcome = replicas.op(session, node, "write_large", key=keys[position], size=_SIZE)
         found = replicas.must(session, node, "read_large", key=keys[position])["digest"]
+        if outcome.ok and found != outcome.result["digest"]:
+            return True, f"{keys[position]} was not read as written"
         if outcome.ok:
-            return True, "" if found == outcome.result[
-                "digest"
-            ] else f"{keys[position]} was not read as written"
+            return True, ""
         if (outcome.reason, outcome.executed, found) != ("ENOSPC", "no", None):
             state = "absent" if found is None else "present"
             return (
