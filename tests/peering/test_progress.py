@@ -75,7 +75,7 @@ def test_a_wait_ends_in_time_while_bytes_come_without_a_pause(monkeypatch: pytes
         with monkeypatch.context() as patch:
             patch.setattr(link._spinner, "spin", lambda poll: time.monotonic() < end)
             patch.setattr(socket.socket, "recv_into", lambda *_: 1)
-            patch.setattr(link._stream, "put", lambda _: None)  # so that no frame is ever complete
+            patch.setattr(link._stream, "decrypt_into", lambda *_: [])  # so that no frame is ever complete
             with pytest.raises(DeadlineExceeded):
                 call.wait(0.05)
         assert time.monotonic() < end

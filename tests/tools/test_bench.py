@@ -315,7 +315,7 @@ def test_a_damaged_cache_keeps_its_size_and_times(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
-        (["nonsense"], "'nonsense' is not one of peers, artifacts, locks, replicas, checkers"),
+        (["nonsense"], "'nonsense' is not one of peers, crowds, artifacts, locks"),
         (["locks", "--pin", "apart"], "select only the group `peers`"),
         (["locks", "--only", "pyro5"], "no contender in --only"),
         (["locks", "--against", "HEAD", "--only", "bare"], "add laila to --only"),

@@ -238,7 +238,7 @@ def test_a_node_that_went_away_refuses_and_one_that_is_back_does_not(links: Carr
     far.close()
     assert ended(near)
     wait_until(lambda: links.refusal("a", "c") is ConnectionRefusedError, "c to refuse a")
-    assert links.refusal("b", "c") is ConnectionRefusedError
+    wait_until(lambda: links.refusal("b", "c") is ConnectionRefusedError, "c to refuse b")
     assert links.refusal("a", "b") is None
     links.listen("c")
     links.pair("a", "c")
