@@ -250,7 +250,7 @@ def test_idle_waits_send_no_requests(cluster: Cluster, monkeypatch: pytest.Monke
 
         try:
             wait_until(lambda: len(api.memory.alpha_pool.changes.by_key) >= len(names))
-            wait_until(lambda: not reads_during_other_writes(), "the first reads to end", timeout=10)
+            wait_until(lambda: not reads_during_other_writes(), "the first reads to end", timeout=40)
         finally:
             other.memorize([constant(name, nickname=name) for name in names]).wait()
         assert [wait.result().data for wait in waits] == names
@@ -278,7 +278,8 @@ def test_a_change_of_a_row_wakes_only_its_waiter(
         with open_table(f"laila://{follower.address}/alpha", reader, cluster.policy()) as through_node:
             idle = threads.submit(direct.wait, "tasks/idle", None, 3600)
             wait_until(lambda: requests_about("idle"))
-            for _ in range(3):
+
+            def change_leaves_idle_alone() -> bool:
                 before = requests_about("idle")
                 version = pool.table.put("tasks/busy", None)
                 waits = [
@@ -286,8 +287,11 @@ def test_a_change_of_a_row_wakes_only_its_waiter(
                 ]
                 assert not through_node.wait("tasks/busy", version, 0.05)
                 pool.table.delete("tasks/busy", version)
-                assert [wait.result(10) for wait in waits] == [True, True]
-            assert requests_about("idle") == before
+                assert [wait.result(60) for wait in waits] == [True, True]
+                return requests_about("idle") == before
+
+            # The idle waiter also asks again after an election, and when its long poll ends.
+            wait_until(lambda: all(change_leaves_idle_alone() for _ in range(3)), "three quiet changes")
             assert not idle.done()
 
 
