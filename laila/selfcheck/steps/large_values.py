@@ -28,6 +28,11 @@ MIN_STATE_MIB = 256
 _SIZE = 12_000_000
 _WRITERS = 4
 _FITTING = 2
+_ALLOCATE = """
+fallocate -l "$2" "$1" 2>/dev/null ||
+python3 -c 'import os, sys; os.posix_fallocate(1, 0, int(sys.argv[1]))' "$2" >"$1"
+"""
+"""Creates a file of a given size. The node's image has no `fallocate`."""
 
 
 def large_values_meet_bad_disks(session: LailaSession) -> str:
@@ -110,7 +115,7 @@ def _rooms(session: LailaSession, values: Mapping[str, float]) -> Iterator[None]
                 raise SkipStep(f"the disk of {node} is too small; raise state_mib")
             ballast = f"{driver.files.state_path(node)}/.lab-ballast"
             emptying.callback(run_script, driver, node, "remove the ballast", 'rm -f "$1"', ballast)
-            run_script(driver, node, "fill the disk", 'fallocate -l "$2" "$1"', ballast, str(room - wanted))
+            run_script(driver, node, "fill the disk", _ALLOCATE, ballast, str(room - wanted))
             session.history.event("note", f"{node} has room for {wanted:,} bytes", node=node)
         wait_until(lambda: full_nodes() == set(values), within, what="the members to notice the ballast")
         yield
