@@ -7,7 +7,7 @@ import os
 import threading
 import time
 import zlib
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, NamedTuple
@@ -50,6 +50,8 @@ from laila.system.keyring import Secret
 from laila.tables.retrying_table import is_transient
 
 _Rows = list[tuple[str, bytes, bool] | None]
+_Node = tuple[int, Peer]
+"""A connected node, with its index among the addresses."""
 _Await = Callable[[Future], None]
 """Returns when a long poll has ended."""
 _CONNECT_POLL = 0.002
@@ -133,17 +135,20 @@ class NodeTable(Table):
 
     def put(self, key: str, version: str | None, value: Buffer = b"", summary: bytes = b"") -> str | None:
         request = TableRequest("put", self._pool, [key], version, summary)
-        # A large value passes through the disk of its node, so another node may have room for it.
-        others = len(self._addresses) - 1 if len(value) > THRESHOLD else 0
         buffers = [value] if len(value) else []
-        skip = 0
+        index, peer = self._connected(self._home or 0)
+        others = self._other_nodes(index)
+        node: _Node | None = (index, peer)
         while True:
             try:
-                written: str | None = self._call(request, str | None, buffers, skip=skip)[0]
+                written: str | None = self._call(request, str | None, buffers, node=node)[0]
             except StorageError as error:
-                if skip == others or not is_full(error) or error.executed != "no":
+                if len(value) <= THRESHOLD or not is_full(error) or error.executed != "no":
                     raise
-                skip += 1
+                # A large value passes through the disk of its node, so another node may have room for it.
+                node = next(others, None)
+                if node is None:
+                    raise
             else:
                 return written
 
@@ -173,17 +178,13 @@ class NodeTable(Table):
         deadline = time.monotonic() + timeout
         request = TableRequest("info", self._pool).to_wire()
         asked: dict[str, LinkFuture] = {}
-        connecting = list(self._addresses)
-        while connecting and time.monotonic() < deadline:
-            address = connecting.pop(0)
-            try:
-                asked[address] = self._own_links().peer(address).invoke(TABLE_SERVICE, request)
+        for index, peer in self._reachable(range(len(self._addresses)), timeout):
+            address = self._addresses[index]
+            with contextlib.suppress(
+                LailaError
+            ):  # the calls that follow report it, unless another node serves them
+                asked[address] = peer.invoke(TABLE_SERVICE, request)
                 asked[address].detach()
-            except StillConnecting:
-                connecting.append(address)
-                time.sleep(_CONNECT_POLL)
-            except LailaError:  # the calls that follow report it, unless another node serves them
-                continue
         tables_by_node = {}
         for address, future in asked.items():
             with contextlib.suppress(LailaError):
@@ -243,9 +244,9 @@ class NodeTable(Table):
         buffers: Sequence[Buffer] = (),
         await_answer: _Await | None = None,
         *,
-        skip: int = 0,
+        node: _Node | None = None,
     ) -> tuple[Any, Sequence[Buffer]]:
-        index, peer = self._connected((self._home or 0) + skip)
+        index, peer = node or self._connected(self._home or 0)
         try:
             if peer.global_id not in self._checked:
                 self._require_same_table(peer, create=request.do in ("info", "put"))
@@ -278,7 +279,30 @@ class NodeTable(Table):
             return isinstance(error, StillConnecting)
         return index not in self._avoided
 
-    def _connected(self, start: int) -> tuple[int, Peer]:
+    def _other_nodes(self, index: int) -> Iterator[_Node]:
+        """Yield the reachable nodes except this one. Those that have failed come last."""
+        others = [other for other in range(len(self._addresses)) if other != index]
+        others.sort(key=lambda other: other in self._avoided)
+        yield from self._reachable(others, timeouts.ANSWER)
+
+    def _reachable(self, indexes: Iterable[int], timeout: float) -> Iterator[_Node]:
+        """Yield those of these nodes that are connected, or whose first handshake succeeds within `timeout` seconds."""
+        deadline = time.monotonic() + timeout
+        remaining = list(indexes)
+        while remaining:
+            index = remaining.pop(0)
+            try:
+                peer = self._own_links().peer(self._addresses[index])
+            except StillConnecting:
+                if time.monotonic() < deadline:
+                    remaining.append(index)
+                    time.sleep(_CONNECT_POLL)
+            except LailaError:
+                continue
+            else:
+                yield index, peer
+
+    def _connected(self, start: int) -> _Node:
         """Return the first connected node from `start` on that has not failed, or else the one that failed first."""
         links = self._own_links()
         errors = []

@@ -13,10 +13,12 @@ import pytest
 import laila
 from laila.errors import AccessDenied, BadConfig, BadValue, Busy, StorageError, UnknownPool
 from laila.locks import LockService, table_lock
+from laila.peering.peer import Peer
 from laila.peering.verbs.long_poll import LongPolls
 from laila.peering.verbs.table_operations import TABLE_SERVICE
 from laila.pools import FilesystemPool, MemoryPool, SqlitePool
 from laila.pools.backends.s3 import S3Backend
+from laila.replication.links import Links, StillConnecting
 from laila.system.authorities import credential
 from laila.system.files.extents import THRESHOLD
 from laila.system.jitter import jitter
@@ -100,6 +102,32 @@ def test_a_large_value_goes_to_a_node_that_has_room_for_it(
         monkeypatch.setattr(pools[1].backend.spool, "room", lambda: 0)
         with pytest.raises(StorageError, match="twice its size"):
             table.put("tasks/b", None, value)
+
+
+def test_a_large_value_waits_for_a_node_that_is_still_connecting(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    pools = [FilesystemPool(tmp_path) for _ in range(2)]
+    for pool in pools:
+        pool.backend.spool = Spool(tmp_path, 0)
+    monkeypatch.setattr(pools[0].backend.spool, "room", lambda: 0)
+    with serving(*pools, limits=laila.Limits(max_body=THRESHOLD)) as (address, nodes):
+        connected_peer = Links.peer
+        with_room = nodes[1].communication.connections[0].port
+        attempts_left = 0
+
+        def slow_peer(links: Links, node_address: str) -> Peer:
+            nonlocal attempts_left
+            if f":{with_room}/" in node_address and attempts_left:
+                attempts_left -= 1
+                raise StillConnecting(f"{node_address} does not answer")
+            return connected_peer(links, node_address)
+
+        connect_to_all(nodes)
+        monkeypatch.setattr(Links, "peer", slow_peer)
+        with open_table(address, SECRET) as table:
+            attempts_left = 10
+            assert table.put("tasks/a", None, bytes(THRESHOLD + 1))
 
 
 def test_spreading_does_not_split_clients_between_different_pools() -> None:
