@@ -50,7 +50,7 @@ def path_of(descriptor: int) -> str:
 def raise_file_limit() -> None:
     """Raise the default limit of macOS, 256 open files, to 10,240 (OPEN_MAX). A non-default limit is left alone.
 
-    A node takes 4,096 links.
+    A node takes up to 4,096 links.
     """
     import resource
 
