@@ -240,7 +240,8 @@ class TableService(LockService):
     ) -> Answers:
         """Return the answers to calls for which a caller of the lock waits. Raises LockUnavailable."""
         with self._as_lock_errors():
-            if boot_time() >= self._compare_at:
+            # The comparison gives a new table its id, which a caller that only inspects must not do.
+            if calls[0].action != "inspect" and boot_time() >= self._compare_at:
                 is_certain = self.table.require_common(min(COMPARISON_TIMEOUT, self.ttl / 5))
                 self._compare_at = math.inf if is_certain else boot_time() + self.ttl / RENEWALS_PER_LEASE
             try:

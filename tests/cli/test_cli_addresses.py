@@ -122,6 +122,15 @@ def test_commands_that_read_create_nothing(
     assert place.content() == before
 
 
+@pytest.mark.real
+def test_showing_a_lock_creates_no_store_through_several_nodes() -> None:
+    server = new_pool_at(postgres_server().url)
+    pools = [PostgresPool(server) for _ in range(2)]
+    with serving(*pools) as (address, _):
+        assert command("lock", "--show", "--locks", address, "name") == 0
+        assert not list(pools[0].backend.keys())
+
+
 def test_commands_that_read_create_no_file(tmp_path: Path) -> None:
     root = tmp_path / "root"
     (root / "empty").mkdir(parents=True)
