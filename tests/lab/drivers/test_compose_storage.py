@@ -137,7 +137,7 @@ def check_a_writer(folder: Path, source: str, volumes: Table) -> RunResult:
     service = {
         "image": IMAGE,
         "user": "0",
-        "entrypoint": ["sh", "-c", "touch /data/written && exec sleep 600"],
+        "entrypoint": ["sh", "-c", "test -e /data/real && touch /data/written && exec sleep 600"],
         "healthcheck": {"test": ["CMD", "test", "-e", "/data/written"], "interval": "1s"},
         "volumes": [f"{source}:/data"],
     }
@@ -150,8 +150,10 @@ def check_a_writer(folder: Path, source: str, volumes: Table) -> RunResult:
 @pytest.mark.container
 @pytest.mark.disk
 def test_the_check_of_any_system_spares_its_storage(tmp_path: Path) -> None:
-    (tmp_path / "data").mkdir()
-    assert check_a_writer(tmp_path, "./data", {}).verdict is RunVerdict.OK
-    assert list((tmp_path / "data").iterdir()) == []
+    folder = tmp_path / "a$b"  # compose prints the dollar sign twice
+    (folder / "data").mkdir(parents=True)
+    (folder / "data/real").touch()
+    assert check_a_writer(folder, "./data", {}).verdict is RunVerdict.OK
+    assert [path.name for path in (folder / "data").iterdir()] == ["real"]
     refused = check_a_writer(tmp_path, "data", {"data": nfs("nfsvers=4.2")})
     assert "outlives the lab: the nfs volume" in refused.sentence

@@ -4,6 +4,7 @@
 removes fixed names and host ports, which could collide with other runs or programs, and adds the run's labels. The lab
 applies a node's restart policy instead of the engine, because a node that was killed on purpose must stay down.
 The module `ports` decides when host ports must stay. The table is written as JSON, which compose also accepts.
+Its strings are literal: only in the text that compose prints and reads is a dollar sign doubled.
 """
 
 from __future__ import annotations
@@ -137,10 +138,31 @@ def read(
         )
     if error:
         raise BadConfig(f"compose rejects {' with '.join(files)}: {error}")
-    table = normalized(json.loads(text), keep_profiles="*" in profiles)
+    table = normalized(json.loads(text.replace(b"$$", b"$")), keep_profiles="*" in profiles)
     if not table["services"]:
         raise BadConfig(f"{files[0]} has no active services; if they have profiles, name some in `profiles`")
     return table
+
+
+def write(path: Path, table: Table) -> None:
+    """Save a table as a compose file, in which compose finds no variables to substitute."""
+    supervisor.write_whole(path, json.dumps(_replace_in_values(table, "$", "$$"), indent=1))
+
+
+def written_services(path: Path) -> Table:
+    """Return the services that `write` has saved, or none if the file is missing."""
+    return dict(_replace_in_values(supervisor.read_json(path).get("services", {}), "$$", "$"))
+
+
+def _replace_in_values(value: Any, old: str, new: str) -> Any:
+    """Return a copy with a replacement in all strings but the keys, where compose substitutes nothing."""
+    if isinstance(value, str):
+        return value.replace(old, new)
+    if isinstance(value, list | tuple):
+        return [_replace_in_values(item, old, new) for item in value]
+    if isinstance(value, dict):
+        return {key: _replace_in_values(item, old, new) for key, item in value.items()}
+    return value
 
 
 def _is_manifest(file: str) -> bool:

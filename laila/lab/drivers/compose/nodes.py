@@ -126,10 +126,9 @@ class NodeServices:
         service = table["services"][service_of(self._topology, node.name)]
         layout = launch.Layout(FILES_DIR, lambda peer: peer_address(topology, peer))
         if node.command:
-            service["entrypoint"] = [_literal(word) for word in launch.command(topology, node.name, layout)]
+            service["entrypoint"] = launch.command(topology, node.name, layout)
             service["command"] = []
-        environment = launch.environment(topology, node.name, layout)
-        service["environment"] |= {name: _literal(value) for name, value in environment.items()}
+        service["environment"] |= launch.environment(topology, node.name, layout)
         self._mount_files(table, service, node)
         for volume in topology.volumes_of(node.name):
             source = volume.read_only_of or volume.name
@@ -166,8 +165,3 @@ def _identity(name: str, secret: Table) -> bytes | str:
     with suppress(KeyError, OSError):
         return Path(secret["file"]).read_bytes().strip()
     return str(secret.get("file") or secret.get("environment") or name)
-
-
-def _literal(text: str) -> str:
-    """Protect a string from compose's interpolation."""
-    return text.replace("$", "$$")

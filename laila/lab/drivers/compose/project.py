@@ -7,7 +7,6 @@ services with hooks or inline files still need compose itself.
 from __future__ import annotations
 
 import ipaddress
-import json
 import logging
 import shutil
 import time
@@ -71,7 +70,7 @@ class ComposeProject:
     def create(self) -> None:
         """Create all networks, volumes and containers."""
         table = self._adapted_table()
-        supervisor.write_whole(self.file, json.dumps(table, indent=1))
+        compose_file.write(self.file, table)
         try:
             self._create_containers(table)
         except LabError as error:
@@ -141,7 +140,7 @@ class ComposeProject:
     @cached_property
     def all_services(self) -> dict[str, Any]:
         """The services of the adapted compose file."""
-        return dict(supervisor.read_json(self.file).get("services", {}))
+        return compose_file.written_services(self.file)
 
     @cached_property
     def services(self) -> dict[str, Any]:
@@ -162,7 +161,7 @@ class ComposeProject:
         """Remove what has no label of the run, and return the failures."""
         if self._topology.preparation.for_command:
             shutil.rmtree(self.command_directory, ignore_errors=True)
-        services = supervisor.read_json(self.file).get("services", {})
+        services = compose_file.written_services(self.file)
         if providers := [name for name, service in services.items() if "provider" in service]:
             try:
                 self.run(f"remove {', '.join(providers)}", ["down", *providers], compose_file.CREATE_TIMEOUT)
