@@ -75,6 +75,17 @@ def test_an_existing_project_gets_laila_beside_its_files(tmp_path: Path) -> None
     assert b'mark.lab("compose.tickets.yaml")' in after["test_tickets.py"]
 
 
+def test_the_compose_files_may_be_named_in_dotenv(tmp_path: Path) -> None:
+    own = ["base.yaml", "deploy/local.yaml"]
+    (tmp_path / "deploy").mkdir()
+    for name in own:
+        (tmp_path / name).write_text("services: {}\n")
+    (tmp_path / ".env").write_text(f'MODE=test\nCOMPOSE_FILE="{":".join(own)}" # ours\n')
+    assert main(["init", str(tmp_path)]) == 0
+    assert tomllib.loads((tmp_path / "lab.toml").read_text())["compose"] == [*own, "compose.laila.yaml"]
+    assert not (tmp_path / "compose.yaml").exists()
+
+
 @pytest.mark.real
 @pytest.mark.container
 def test_laila_avoids_the_names_of_the_user_whose_services_are_nodes(tmp_path: Path) -> None:

@@ -37,6 +37,7 @@ _COMPOSE_NAMES = ("compose.yaml", "compose.yml", "docker-compose.yml", "docker-c
 _OVERRIDE_NAMES = [
     f"{stem}.override.{end}" for stem in ("compose", "docker-compose") for end in ("yml", "yaml")
 ]
+_COMPOSE_FILE_SETTING = re.compile(r"""^(?:export +)?COMPOSE_FILE *= *["']?([^\s"']+)""", re.MULTILINE)
 _NODES_HEADER = """\
 # laila's three nodes, each with a replica of the pool `cluster` on a volume of its own.
 #
@@ -178,11 +179,28 @@ def _service_names(service: str) -> dict[str, str]:
 
 def _users_compose_files(directory: Path, ours: str) -> list[str]:
     """Return the files that `docker compose` reads in a folder, unless an interrupted `laila init` left them."""
+    if listed := _files_in_dotenv(directory):
+        return listed
     main = [name for name in _COMPOSE_NAMES if (directory / name).is_file()]
     if not main or _has(directory / main[0], ours):
         return []
     overrides = [name for name in _OVERRIDE_NAMES if (directory / name).is_file()]
     return [main[0], *overrides[:1]]
+
+
+def _files_in_dotenv(directory: Path) -> list[str]:
+    """Return the files that COMPOSE_FILE names in a folder's `.env`, if ours can be added to them."""
+    dotenv = directory / ".env"
+    if not dotenv.is_file():
+        return []
+    settings = _COMPOSE_FILE_SETTING.findall(dotenv.read_text(encoding="utf-8", errors="replace"))
+    if not settings:
+        return []
+    names = [name for name in settings[-1].split(":") if Path(name).name != ADDED_COMPOSE_FILE]
+    # Compose resolves the paths in all files, and so in ours, from the folder of the first.
+    if names and Path(names[0]).parent == Path() and all((directory / name).is_file() for name in names):
+        return names
+    return []
 
 
 def _nodes_compose_file() -> str:
