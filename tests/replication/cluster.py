@@ -8,6 +8,7 @@ import math
 import os
 import random
 import sys
+import threading
 from collections import Counter
 from collections.abc import Callable, Iterator
 from functools import partial
@@ -286,6 +287,10 @@ class Cluster(Scheduler):
             machine.await_disk(path)
             machine.disk.sync(descriptor, path)
 
+        def urandom(size: int, real: Callable[[int], bytes] = os.urandom) -> bytes:
+            """A thread that an earlier test has left running must not change what follows from the seed."""
+            return self.chance.randbytes(size) if threading.get_ident() == own_thread else real(size)
+
         def step(raft: Raft, sender: str, message: Message, real: Callable[..., None] = Raft.step) -> None:
             if isinstance(message, AppendRequest) and self.chance.random() < self.loss:
                 # As when a member still lacks the value of an entry.
@@ -299,6 +304,7 @@ class Cluster(Scheduler):
         def remember_members(root: Path, advertised: str, addresses: list[str]) -> None:
             records[root] = addresses
 
+        own_thread = threading.get_ident()
         mount, records = mounts.mount_of(self.root), self.former_members
         clock = SimpleNamespace(
             monotonic=lambda: self.now,
@@ -307,9 +313,9 @@ class Cluster(Scheduler):
             sleep=lambda seconds: current_thread().sleep(seconds),
         )
         return [
-            (os, {"fsync": sync, "fdatasync": sync, "urandom": self.chance.randbytes}),
+            (os, {"fsync": sync, "fdatasync": sync, "urandom": urandom}),
             (os, {"fstatvfs": lambda descriptor: machine_of(descriptor)[0].disk.usage()}),
-            (random, {"_urandom": self.chance.randbytes}),
+            (random, {"_urandom": urandom}),
             (
                 mounts,
                 {"mount_of": lambda _: mount, "remember": lambda _: None, "require_mounted": lambda _: None},

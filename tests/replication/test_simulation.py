@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import os
 from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 
+from laila.system.jitter import jitter
+from tests.replication.cluster import Cluster
 from tests.replication.invariants import Violation
 from tests.replication.simulator import simulate
 from tests.support.effort import THOROUGH, amount
@@ -45,3 +48,11 @@ def test_a_seed_repeats_its_run(tmp_path: Path) -> None:
     first, second = (simulate(7, tmp_path, SECONDS) for _ in range(2))
     assert first.programs.history == second.programs.history
     assert first.cluster.invariants.committed == second.cluster.invariants.committed
+
+
+def test_other_threads_do_not_draw_from_the_seed(world: Cluster) -> None:
+    state = world.chance.getstate()
+    with ThreadPoolExecutor(1) as other:
+        other.submit(os.urandom, 16).result()
+        other.submit(jitter.random).result()
+    assert world.chance.getstate() == state
