@@ -25,7 +25,7 @@ from tests.node.replicated_nodes import configure, leader_first, replica_of, sta
 from tests.support.running_nodes import Nodes, Running
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.real, pytest.mark.disk]  # a relay has no spool in memory
+pytestmark = pytest.mark.real
 NAMELESS = re.compile(r"(?<!-shm) \(deleted\)$")  # one such file belongs to SQLite
 LIMITS = ("--limits", "max_body=1MiB")
 SIZE = 4 * MIB
@@ -91,6 +91,7 @@ def use_every_route(node: Running, relay: Running, secret: str) -> None:
         wait_until(lambda: not nameless_files(node) + nameless_files(relay), "all files to be closed")
 
 
+@pytest.mark.disk  # a relay has no spool in memory
 def test_a_filesystem_pool(nodes: Nodes) -> None:
     node = nodes.node("far", *LIMITS)
     node.start("--pools", f"alpha=filesystem:{node.state}/files").ready()
@@ -99,6 +100,7 @@ def test_a_filesystem_pool(nodes: Nodes) -> None:
     use_every_route(node, relay, nodes.secret)
 
 
+@pytest.mark.disk  # as above
 def test_a_replicated_pool(nodes: Nodes) -> None:
     leader, follower, third = leader_first(start(configure(nodes), *LIMITS))
     use_every_route(follower, leader, nodes.secret)
