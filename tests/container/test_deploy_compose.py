@@ -157,7 +157,6 @@ def test_eight_workers_finish_although_one_is_killed_and_one_is_stopped(
 
 def test_one_scheduler_runs_although_it_is_cut_off_and_its_successor_is_killed(operator: Operator) -> None:
     prepare_workers(operator, "replicated")
-    operator.run("export LAILA_LOCKS='laila://node1:7400,node2:7400,node3:7400/cluster?ttl=5'")
     operator.follow("Run a scheduler with a standby")
     copies = [f"{operator.name}-scheduler-{number}" for number in (1, 2)]
 
