@@ -319,6 +319,7 @@ class DirectTable(Table):
     def wait(self, key: str, version: str | None, timeout: float, *, patient: bool = False) -> bool:
         deadline = time.monotonic() + timeout
         shortest_pause = 0.0
+        previous_duration = 0.0
         with self._waiters.waiter() as wakeups:
             subscription = self.subscribe(key, version, timeout, wakeups.put, patient=patient)
             try:
@@ -331,7 +332,10 @@ class DirectTable(Table):
                         return True
                     if time.monotonic() >= deadline:
                         return False
-                    shortest_pause = IDLE_FACTOR * (time.monotonic() - began)
+                    # A single slow read may have had to connect, or was stalled. It must not delay the next for long.
+                    duration = time.monotonic() - began
+                    shortest_pause = IDLE_FACTOR * min(duration, previous_duration)
+                    previous_duration = duration
             finally:
                 subscription.cancel()
 

@@ -18,6 +18,7 @@ from laila.peering.verbs.long_poll import LongPolls
 from laila.peering.verbs.table_operations import TABLE_SERVICE
 from laila.pools import FilesystemPool, MemoryPool, SqlitePool
 from laila.pools.backends.s3 import S3Backend
+from laila.pools.table import PoolTable
 from laila.replication.links import Links, StillConnecting
 from laila.system.authorities import credential
 from laila.system.files.extents import THRESHOLD
@@ -195,6 +196,23 @@ def test_a_waiter_is_told_of_the_changes_of_another_user(kind: str, tmp_path: Pa
                 else:
                     version = writer.put("tasks/a", None)
                 assert waiting.result(60)
+
+
+def test_one_slow_read_does_not_delay_a_waiter(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def miss_a_write(table: PoolTable, key: str, version: str | None) -> bool:
+        monkeypatch.setattr(PoolTable, "has_changed", has_changed)
+        other.table.put(key, version)
+        return False
+
+    has_changed = PoolTable.has_changed
+    monkeypatch.setattr(PoolTable, "has_changed", miss_a_write)
+    monkeypatch.setattr("laila.pools.table.IDLE_FACTOR", 1e9)  # so that any read is slow
+    with (
+        ThreadPoolExecutor(1) as thread,
+        SqlitePool(tmp_path / "pool") as pool,  # closing it ends the wait
+        SqlitePool(tmp_path / "pool") as other,
+    ):
+        assert thread.submit(pool.table.wait, "tasks/a", None, 3600).result(60)
 
 
 def test_a_wait_that_a_node_has_no_room_for_becomes_a_read(monkeypatch: pytest.MonkeyPatch) -> None:
