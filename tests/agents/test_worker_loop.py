@@ -185,10 +185,10 @@ def test_retries_wait_longer_each_time_whichever_worker_makes_them(
             wait_until(lambda attempt=attempt: len(calls) == attempt and sleepers)
         assert future.result(WAIT_TIMEOUT) == (0, 0, 1, 0)
         other = agent_in(f"other-{attempt}", clock=clock).start_heartbeat()
-        clock.advance(delay - 1)
+        clock.advance(delay - 30)  # a volume's clock also counts the real time since the worker's end
         other.heartbeat()
         assert not other.claim_task("mail")
-        clock.advance(2)
+        clock.advance(31)
         other.heartbeat()
         assert other.claim_task("mail")
         other.close()

@@ -5,6 +5,7 @@ Run as `python locker.py URL NODE`. Other processes are the point of a lock, so 
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import select
@@ -72,9 +73,10 @@ class Locker:
         os.kill(self.pid, signal.SIGSTOP)
         until = time.monotonic() + WAIT_TIMEOUT
         for stat in Path(f"/proc/{self.pid}/task").glob("*/stat"):
-            while stat.read_text().rsplit(")", 1)[1].split()[0] not in "Tt":
-                assert time.monotonic() < until
-                time.sleep(0.005)
+            with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # the thread has just ended
+                while stat.read_text().rsplit(")", 1)[1].split()[0] not in "Tt":
+                    assert time.monotonic() < until
+                    time.sleep(0.005)
 
     def go_on(self) -> None:
         os.kill(self.pid, signal.SIGCONT)

@@ -253,11 +253,12 @@ class ServedLock(LockConformance):
 
     def test_wait_lost_warns_a_holder_whose_server_is_silent(self, own):
         """The warning comes while the lease is still valid, although a request to the server would wait a minute."""
-        with connect(own.at(ttl=TTL, timeout=SOON)) as service, service.lock("a").acquire(SOON) as hold:
+        grace = 4.0  # this thread must run again within it
+        with connect(own.at(ttl=2 * grace, timeout=SOON)) as service, service.lock("a").acquire(SOON) as hold:
             own.signal(signal.SIGSTOP)
             try:
-                assert hold.wait_lost(SOON / 2, grace=TTL / 2)
-                assert 0 < hold.remaining <= TTL / 2
+                assert hold.wait_lost(SOON / 2, grace=grace)
+                assert 0 < hold.remaining <= grace
             finally:
                 own.signal(signal.SIGCONT)
 

@@ -25,7 +25,8 @@ from tests.support.waiting import wait_until
 pytestmark = pytest.mark.real
 
 LAILA_LOCK = [sys.executable, "-m", "laila.cli.main", "lock", "job"]
-TTL = 3
+TTL = 10
+"""Seconds of a lease. Its last tenth is all the time that a guard has to kill the command."""
 STUBBORN = """
 (setsid sh -c 'trap "" TERM; echo $$ >> pids; exec sleep 600' &)
 (trap "" TERM; exec sleep 600) &
@@ -156,7 +157,7 @@ class TestOneCopyAtATime:
         assert active.process.wait(SOON) == 76
 
     def test_a_command_that_is_cut_off_is_stopped_even_if_its_guard_was_paused(self, copies, redis):
-        address = redis.at(ttl=TTL, timeout=1)
+        address = redis.at(ttl=TTL, timeout=3)
         with LossyProxy(redis.port) as proxy:
             proxied = address.replace(f":{redis.port}", f":{proxy.port}")
             active, standby = copies.active_and_standby(proxied, address)

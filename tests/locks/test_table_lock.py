@@ -285,7 +285,7 @@ def test_a_damaged_queue_is_given_to_nobody_for_one_lease(monkeypatch: pytest.Mo
         pool.table.put("locks/a", ANY_VERSION, b"damaged")
         with pytest.raises(LockTimeout, match="a holder without a record"):
             other.lock("a").acquire(0)
-        assert hold.lost
+        wait_until(lambda: hold.lost)  # each query waits only a second for the table
 
 
 def test_nodes_whose_pools_differ_are_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -40,9 +40,9 @@ def await_silence():
     input()
 
 def await_ctrl_c():
-    await_silence()
     print("waiting", flush=True)
-    time.sleep(600)
+    while True:  # a signal that comes just before a sleep does not end it
+        time.sleep(0.1)
 """
 PROGRAMS = {
     "worker": """
@@ -54,6 +54,7 @@ with (
     service.lock("name"),
 ):
     agent.start_heartbeat().claim_task("task")
+    await_silence()
     await_ctrl_c()
 """,
     "verbs": """
@@ -61,8 +62,7 @@ laila.memory.extend(PostgresPool(storage), "pool")
 laila.memorize(laila.constant(1), pool_nickname="pool").wait()
 await_silence()
 future = laila.memorize(laila.constant(2), pool_nickname="pool")
-print("waiting", flush=True)
-time.sleep(600)
+await_ctrl_c()
 """,
     "coroutine": """
 async def work():
