@@ -215,7 +215,7 @@ class Upload(WriteRequest, frozen=True, tag="upload"):
             raise BadValue("this piece reaches beyond the end of its value")
 
 
-class Spread(WriteRequest, frozen=True, tag="spread", omit_defaults=True):
+class Spread(WriteRequest, frozen=True, tag="spread"):
     lease: Token
     values: LargeValues
     frees_space: bool = False
