@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import os
+import random
 from collections.abc import Callable
 from functools import partial
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
@@ -20,6 +22,7 @@ from tests.replication import programs
 from tests.replication.cluster import Cluster, Machine
 from tests.replication.programs import connect
 from tests.replication.scripts import delete, digest, files, followers, head, member, read, write
+from tests.replication.simulator import no_unexpected_errors
 
 pytestmark = pytest.mark.linux
 SIZE = 1_000_000
@@ -91,11 +94,14 @@ def test_as_many_simultaneous_writes_are_stored_as_fit(
     assert write(world, {b"erest": os.urandom(SIZE // 2)})
 
 
-def test_writers_that_replace_their_values_take_turns_with_the_room(world: Cluster) -> None:
-    give_room(world, 4.5)
-    for _ in range(2):
-        outcomes = at_once(world, [{b"e%d" % rank: os.urandom(SIZE)} for rank in range(3)])
-        assert list(map(type, outcomes)) == [int] * 3
+@pytest.mark.parametrize("seed", [1, 53, 86], ids=["plain", "a new leader", "a disk measured during a write"])
+def test_writers_that_replace_their_values_take_turns_with_the_room(tmp_path: Path, seed: int) -> None:
+    chance = random.Random(seed)  # noqa: S311  # it must repeat
+    with no_unexpected_errors(), Cluster(chance, tmp_path.resolve(), 3).running() as world:
+        give_room(world, 4.5)
+        for _ in range(2):
+            outcomes = at_once(world, [{b"e%d" % rank: os.urandom(SIZE)} for rank in range(3)])
+            assert list(map(type, outcomes)) == [int] * 3
 
 
 def test_a_write_that_waits_too_long_for_room_says_so(world: Cluster) -> None:

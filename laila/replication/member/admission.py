@@ -76,7 +76,7 @@ class Admission:
             answers, _ = self._exchange.answers()
             if self._hand_over({answer.sender.id for answer in answers if room_of(answer) >= wanted}):
                 raise NotLeader("this member's disk is full, so it hands over")
-        if wanted <= room + reservations.returning + (0 if is_admitted else reservations.total):
+        if wanted <= room + reservations.returning + (0 if is_admitted else self._held_by_others(lease)):
             raise Busy(
                 f"nothing was stored: other writes still hold the room for {size:,} bytes; try again when they have "
                 "ended, or enlarge the disks"
@@ -119,6 +119,14 @@ class Admission:
             if lease.key[0] == WRITE and lease.unwritten:
                 self._retention.end(*lease.key)
         self._reservations.suspect_writers()
+
+    def _held_by_others(self, lease: ValueLease | None) -> int:
+        """Return the most bytes by which the room may grow when the other writers have ended."""
+        # A piece that is being written may count twice: as promised, and in the measurement of the disk.
+        held = self._reservations.total + self._reservations.unwritten
+        if lease is None or not lease.values:  # or else two such writers could wait for each other
+            held += self._reservations.unreserved()
+        return held
 
     def _room_of_quorum(self, room_of: Callable[[Answer], int]) -> int:
         answers, needed = self._exchange.answers()

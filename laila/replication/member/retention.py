@@ -166,6 +166,14 @@ class Reservations:
         """The bytes that were freed so recently that they may still be on the disks."""
         return self._freed_bytes
 
+    def unreserved(self) -> int:
+        """Return the bytes that writers hold without a reservation, such as those fetched under an earlier leader."""
+        return sum(
+            sum(lease.values.values())
+            for (kind, _), lease in self._leases.items()
+            if kind == WRITE and lease not in self.sizes
+        )
+
     def suspect_writers(self) -> None:
         for (kind, _), lease in self._leases.items():
             if kind == WRITE:
