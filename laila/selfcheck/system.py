@@ -324,7 +324,7 @@ class LailaSystem(System):
         if name == "registrations":
             # After each restart, a client verifies all agents and results again. In a pod on a busy machine, 500 took
             # longer than a list may, and the check blamed the deployment.
-            return {"most": 60, "pause": 0.1}
+            return {"most": 40, "pause": 0.1}
         return {}
 
     def session(self, context: StepContext) -> SystemSession:

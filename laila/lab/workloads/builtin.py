@@ -309,7 +309,7 @@ class GrowSet(Limited, Keyed):
     ratio: float = 0.8
     """The fraction of additions among the operations."""
     most: int = 10_000
-    """The maximum number of elements that one client adds; after that it only lists."""
+    """The maximum number of elements that one client adds. It also stops once it lists this many for each client."""
     removals: float = 0.1
     """The fraction of removals among the changes."""
     pause: float = 0.03
@@ -329,7 +329,9 @@ class GrowSet(Limited, Keyed):
         mine: list[str] = []
         while True:
             pause = rng.uniform(0, max(self.pause, (size / 6000) ** 2))  # up to 1 s with 6,000 elements
-            if added >= self.most or rng.random() >= self.ratio:
+            # A client that replaces another one counts from zero, so every fault would make the set larger.
+            is_full = added >= self.most or size >= self.most * client_id.clients
+            if is_full or rng.random() >= self.ratio:
                 response = yield Invocation("list", key, pause=pause)
                 size = len(response.result) if response.ok else size
             elif mine and self.offers(*self.optional_ops) and rng.random() < self.removals:

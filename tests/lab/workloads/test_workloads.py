@@ -496,6 +496,14 @@ def answered(workload: Workload, count: int, answer: Callable[[Op], Op]) -> list
     return found
 
 
+def test_a_client_that_replaces_another_adds_nothing_more_to_a_full_set() -> None:
+    """Or else lists take longer after each fault, until they time out on a sound system."""
+    full = [f"element-{number}" for number in range(20 * CLIENT_ID.clients)]
+    ops = answered(workloads.make("set", most=20), 100, lambda op: replace(op, result=full))
+    names = [op.op for op in ops]
+    assert set(names[names.index("list") :]) == {"list"}
+
+
 def test_clients_of_a_register_write_in_every_fifth_of_a_second() -> None:
     """PostgreSQL without `synchronous_commit` loses the writes of at most that time."""
     ops = World(seeded(1)).play(workloads.make("register"), 10.0, clients=2, unknown=0.0)
