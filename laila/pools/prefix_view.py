@@ -40,7 +40,7 @@ from laila.pools.backend import (
 )
 from laila.pools.entries import record_digest
 from laila.pools.listing import candidates, entry_summaries, listed_name, summary_of
-from laila.pools.subscriptions import ANY_KEY, IDLE_FACTOR
+from laila.pools.subscriptions import ANY_KEY, IDLE_FACTOR, ReadDuration
 from laila.system.activity import checkpoint
 from laila.system.buffers import counted
 from laila.system.forks import unlocked_in_child
@@ -216,7 +216,7 @@ class _Scanner:
         self._others: set[int] = set()
         """The hashes of the keys and tags of listed entries that do not match, which need not be read again."""
         self._scanned_at = -math.inf
-        self._scan_seconds = 0.0
+        self._scan_duration = ReadDuration()
         self._scan_is_wanted = True
         self._idle_factor = IDLE_FACTOR
         self._next_expiry = math.inf
@@ -283,13 +283,13 @@ class _Scanner:
 
     def _next_scan(self) -> float:
         """Return the monotonic time of the next listing. Listings take a small share of the time, however slow."""
-        pause = IDLE_FACTOR * self._scan_seconds
+        pause = IDLE_FACTOR * self._scan_duration.seconds
         if not self._scan_is_wanted:
             recheck = self._backend.recheck_interval
             if self._pool.changes.reports_all_writes:
-                idle_pause = _FACTOR_WITH_FEED * self._scan_seconds
+                idle_pause = _FACTOR_WITH_FEED * self._scan_duration.seconds
             else:
-                idle_pause = min(self._idle_factor * self._scan_seconds, _MAX_IDLE_PAUSE)
+                idle_pause = min(self._idle_factor * self._scan_duration.seconds, _MAX_IDLE_PAUSE)
             pause = max(pause, idle_pause, _SCAN_WITHOUT_RECHECK if math.isinf(recheck) else recheck)
         return self._scanned_at + pause
 
@@ -304,10 +304,8 @@ class _Scanner:
         for key in changed:
             self._idle_factor = IDLE_FACTOR
             yield key
-        is_first = math.isinf(self._scanned_at)
         self._scanned_at = time.monotonic()
-        if not is_first:  # that one has read every entry, which later ones need not
-            self._scan_seconds = self._scanned_at - began
+        self._scan_duration.record(self._scanned_at - began)
 
     def _compare_tags(self, tags: dict[str, object]) -> Iterator[str]:
         """Read only the entries whose tags are new."""

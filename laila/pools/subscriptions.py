@@ -42,6 +42,23 @@ _MAX_PAUSE = 30.0
 _CLOSE_TIMEOUT = 2.0
 
 
+class ReadDuration:
+    """The seconds that a periodic read takes: the shorter of the last two, or 0 before there were two.
+
+    A single slow read may have had to connect or to load everything, or was stalled. It must not delay the next one.
+    """
+
+    __slots__ = ("_last", "seconds")
+
+    def __init__(self) -> None:
+        self._last = 0.0
+        self.seconds = 0.0
+
+    def record(self, seconds: float) -> None:
+        self.seconds = min(seconds, self._last)
+        self._last = seconds
+
+
 class Subscription(NamedTuple):
     """What one waiter is told about changes.
 

@@ -46,7 +46,7 @@ from laila.pools.ids import TABLE_ROW
 from laila.pools.lock_queue import LOCK_SPACES, LockCall, Reply, Submission
 from laila.pools.lock_queues import LockQueues
 from laila.pools.server_clock import ServerClock
-from laila.pools.subscriptions import IDLE_FACTOR, Subscription, Wake
+from laila.pools.subscriptions import IDLE_FACTOR, ReadDuration, Subscription, Wake
 from laila.system.buffers import readonly_view
 from laila.system.closable import Closable
 from laila.system.display.store_argument import StoreArgument
@@ -318,13 +318,12 @@ class DirectTable(Table):
 
     def wait(self, key: str, version: str | None, timeout: float, *, patient: bool = False) -> bool:
         deadline = time.monotonic() + timeout
-        shortest_pause = 0.0
-        previous_duration = 0.0
+        duration = ReadDuration()
         with self._waiters.waiter() as wakeups:
             subscription = self.subscribe(key, version, timeout, wakeups.put, patient=patient)
             try:
                 while True:
-                    pause = max(next(subscription.pauses), shortest_pause)
+                    pause = max(next(subscription.pauses), IDLE_FACTOR * duration.seconds)
                     if self._waiters.sleep(wakeups, min(pause, deadline - time.monotonic())):
                         return True
                     began = time.monotonic()
@@ -332,10 +331,7 @@ class DirectTable(Table):
                         return True
                     if time.monotonic() >= deadline:
                         return False
-                    # A single slow read may have had to connect, or was stalled. It must not delay the next for long.
-                    duration = time.monotonic() - began
-                    shortest_pause = IDLE_FACTOR * min(duration, previous_duration)
-                    previous_duration = duration
+                    duration.record(time.monotonic() - began)
             finally:
                 subscription.cancel()
 

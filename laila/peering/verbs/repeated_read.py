@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 from laila.errors import LailaError
 from laila.peering.verbs.long_poll import LongPoll
-from laila.pools.subscriptions import IDLE_FACTOR
+from laila.pools.subscriptions import IDLE_FACTOR, ReadDuration
 from laila.system.buffers import MemoryReservation
 from laila.system.mutex import new_mutex
 from laila.system.timers import call_later
@@ -38,6 +38,7 @@ class RepeatedRead(LongPoll):
         self._lock = new_mutex()
         self._running = True
         self._woken = False
+        self._duration = ReadDuration()
         self._cancel_timer: Callable[[], None] = lambda: None
 
     @abstractmethod
@@ -85,7 +86,8 @@ class RepeatedRead(LongPoll):
         elif now >= self._deadline:
             self.end(self._unchanged())
         else:
-            self._sleep(max(self._next_pause(), IDLE_FACTOR * (now - started)))
+            self._duration.record(now - started)
+            self._sleep(max(self._next_pause(), IDLE_FACTOR * self._duration.seconds))
 
     def _sleep(self, seconds: float) -> None:
         """Read again after this pause, unless a notification or the deadline comes first."""
