@@ -26,6 +26,7 @@ FORCE = "LAILA_PORTABLE_LINKS"
 # The bits of masks are those of epoll, so that they go to Linux unchanged.
 READABLE = 0x1
 WRITE = 0x4
+ERROR = 0x8
 _HANG_UP = 0x2000
 _ONCE = 1 << 30
 READ = READABLE | _HANG_UP
