@@ -54,9 +54,21 @@ def retry(step):
             time.sleep(1)
 
 
+def is_reachable(name):
+    """Whether a pod accepts or refuses a connection. For a while, DNS may have no address for it, or an old one."""
+    try:
+        socket.create_connection((f"{name}.etcd", 2380), timeout=3).close()
+    except OSError as error:
+        return isinstance(error, ConnectionRefusedError)
+    return True
+
+
 def is_first_start():
     """Whether nobody has seen this member run. One answer is not enough: it may come from a blank learner."""
-    for _ in range(3):
+    rounds = 0
+    while rounds < 3:
+        # Silence proves nothing, unless the others could have answered.
+        rounds = rounds + 1 if all(is_reachable(name) for name in FOUNDERS if name != NAME) else 0
         for member in map(own_member, answers(2380, "/members")):
             if member is None or member.get("isLearner") or member.get("clientURLs"):
                 return False
