@@ -299,6 +299,8 @@ class LailaSession(SystemSession):
 
         `at` is the other node on whose memory that client works; a program gets it as a field of its request.
         """
+        if isinstance(client, str) and client not in self.clients:
+            raise LabError(f"{client} cannot be asked, because it has not come back after an earlier step")
         program = self.clients[client] if isinstance(client, str) else client
         if at is not None and at != client:
             fields["at"] = at
