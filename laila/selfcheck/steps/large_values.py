@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
+import secrets
 import time
 from collections.abc import Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
+from typing import Any
 
 from laila.lab.drivers.base import unsupported_reason
 from laila.lab.drivers.capabilities import DiskThrottling
 from laila.lab.drivers.linux import disks
 from laila.lab.faults import fault_journal
 from laila.lab.faults.disk_faults import SlowFsync
-from laila.lab.faults.probes import run_script
+from laila.lab.faults.probes import free_kib, run_script
 from laila.lab.faults.schedule import FaultSpec
 from laila.lab.run.load import aimed_faults
 from laila.lab.run.steps import SkipStep
@@ -22,10 +24,13 @@ from laila.selfcheck.session import LailaSession
 from laila.selfcheck.steps import replicas
 from laila.selfcheck.steps.members import wait_for_voters
 from laila.system.concurrency import wait_until
+from laila.system.files.reserve import kept_free
 
 MIN_STATE_MIB = 256
 """The size of the disks that the nodes need for this step."""
 _SIZE = 12_000_000
+_TOLERANCE = _SIZE // 4
+"""The bytes by which a member's room may differ from the wanted one."""
 _WRITERS = 4
 _FITTING = 2
 _ALLOCATE = """
@@ -102,27 +107,60 @@ def _write_at_once(session: LailaSession, keys: list[str], fitting: int, where: 
 def _rooms(session: LailaSession, values: Mapping[str, float]) -> Iterator[None]:
     """Fill the disk of each node until it has room for this many values. Afterwards all members must recover."""
 
-    def full_nodes() -> set[str]:
-        return {node for node, count in values.items() if _room_of(session, node) < (count + 0.25) * _SIZE}
+    def have_noticed_ballast() -> bool:
+        for node, room in rooms.items():
+            _fill(session, node, room)  # again and again, because a member may still be removing files
+        return all(abs(_room_of(session, node) - room) < _TOLERANCE for node, room in rooms.items())
+
+    def have_room_again() -> bool:
+        return all(_room_of(session, node) >= room + _TOLERANCE for node, room in rooms.items())
 
     driver = session.driver
     within = session.thresholds.heal_within
+    rooms = {node: int(count * _SIZE) for node, count in values.items()}
+    # A member that catches up would take an earlier value out of its room.
+    newest = max(_replica_status(session, node)["revision"] for node in rooms)
+    wait_until(
+        lambda: all(_replica_status(session, node)["revision"] >= newest for node in rooms),
+        within,
+        what="all members to catch up",
+    )
     with ExitStack() as emptying:
-        for node, count in values.items():
-            room = _room_of(session, node)
-            wanted = int(count * _SIZE)
-            if room <= wanted + _WRITERS * _SIZE:
+        for node, room in rooms.items():
+            if _free_bytes(session, node) <= room + _WRITERS * _SIZE:
                 raise SkipStep(f"the disk of {node} is too small; raise state_mib")
-            ballast = f"{driver.files.state_path(node)}/.lab-ballast"
-            emptying.callback(run_script, driver, node, "remove the ballast", 'rm -f "$1"', ballast)
-            run_script(driver, node, "fill the disk", _ALLOCATE, ballast, str(room - wanted))
-            session.history.event("note", f"{node} has room for {wanted:,} bytes", node=node)
-        wait_until(lambda: full_nodes() == set(values), within, what="the members to notice the ballast")
+            ballast = _ballast_of(session, node)
+            emptying.callback(run_script, driver, node, "remove the ballast", 'rm -f "$1".*', ballast)
+            _fill(session, node, room)
+            session.history.event("note", f"{node} has room for {room:,} bytes", node=node)
+        wait_until(have_noticed_ballast, within, what="the members to notice the ballast")
         yield
-    wait_until(lambda: not full_nodes(), within, what="the members to notice that the ballast is gone")
+    wait_until(have_room_again, within, what="the members to notice that the ballast is gone")
     wait_for_voters(session, session.names[0], len(session.names), "after the disks had room again")
 
 
+def _fill(session: LailaSession, node: str, room: int) -> None:
+    """Add a file of ballast, if a node's disk has more than this room."""
+    surplus = _free_bytes(session, node) - room
+    if surplus > _TOLERANCE // 2:
+        file = f"{_ballast_of(session, node)}.{secrets.token_hex(4)}"
+        run_script(session.driver, node, "fill the disk", _ALLOCATE, file, str(surplus))
+
+
+def _ballast_of(session: LailaSession, node: str) -> str:
+    return f"{session.driver.files.state_path(node)}/.lab-ballast"
+
+
+def _free_bytes(session: LailaSession, node: str) -> int:
+    """Return the room on a node's disk. Its member reports less while it expects writes."""
+    free, size = free_kib(session.driver, node, session.driver.files.state_path(node))
+    return (free << 10) - kept_free(size << 10)
+
+
 def _room_of(session: LailaSession, node: str) -> int:
+    return int(_replica_status(session, node)["room"])
+
+
+def _replica_status(session: LailaSession, node: str) -> Mapping[str, Any]:
     served = session.must(node, "status")["status"]["replicas"]
-    return next(int(replica["room"]) for replica in served if replica["store"] == store_of(session.topology))
+    return next(replica for replica in served if replica["store"] == store_of(session.topology))
