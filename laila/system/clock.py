@@ -25,7 +25,14 @@ def boot_time() -> float:
 
 
 class Clock:
-    """The system's clocks: monotonic seconds for durations, seconds of the Unix epoch for people."""
+    """The system's clocks, and the ways to wait for them.
+
+    A timeout is measured by a clock only if the event or the condition comes from that clock:
+
+        changed = clock.condition()
+        with changed:
+            changed.wait_for(lambda: closed, ttl / 3)
+    """
 
     __slots__ = ()
 
@@ -36,6 +43,22 @@ class Clock:
     def wall(self) -> float:
         """Seconds since the epoch, for logs and pages."""
         return time.time()
+
+    def boot(self) -> float:
+        """Monotonic seconds that keep advancing while the machine is suspended, as a server's lease does."""
+        return boot_time()
+
+    def sleep(self, seconds: float) -> None:
+        """Block the calling thread for `seconds`."""
+        time.sleep(seconds)
+
+    def event(self) -> threading.Event:
+        """A new event, whose `wait` times out by this clock."""
+        return threading.Event()
+
+    def condition(self, lock: threading.Lock | threading.RLock | None = None) -> threading.Condition:
+        """A new condition, whose `wait` and `wait_for` time out by this clock."""
+        return threading.Condition(lock)
 
 
 SYSTEM = Clock()
