@@ -6,6 +6,7 @@ import threading
 import time
 from collections import defaultdict
 from collections.abc import Callable
+from queue import SimpleQueue
 from typing import Any, TypeVar
 
 T = TypeVar("T")
@@ -27,7 +28,7 @@ def boot_time() -> float:
 class Clock:
     """The system's clocks, and the ways to wait for them.
 
-    A timeout is measured by a clock only if the event or the condition comes from that clock:
+    A timeout is measured by a clock only if the event, condition or queue comes from that clock:
 
         changed = clock.condition()
         with changed:
@@ -59,6 +60,16 @@ class Clock:
     def condition(self, lock: threading.Lock | threading.RLock | None = None) -> threading.Condition:
         """A new condition, whose `wait` and `wait_for` time out by this clock."""
         return threading.Condition(lock)
+
+    def queue(self) -> SimpleQueue[Any]:
+        """A new queue, whose `get` times out by this clock."""
+        return SimpleQueue()
+
+    def start(self, call: Callable[[], object], name: str) -> threading.Thread:
+        """Start a daemon thread whose waits use this clock. A manual clock stands still while that thread works."""
+        thread = threading.Thread(target=call, name=name, daemon=True)
+        thread.start()
+        return thread
 
 
 SYSTEM = Clock()

@@ -6,12 +6,12 @@ import heapq
 import itertools
 import sys
 import threading
-import time
 from collections.abc import Callable
 from functools import partial
 
 from laila.errors import Busy
 from laila.system import forks
+from laila.system.clock import SYSTEM, Clock
 
 LINGER = 1.0
 """Seconds for which the thread waits for another timer before it ends."""
@@ -20,14 +20,15 @@ LINGER = 1.0
 class Timers:
     """Calls functions after a delay. They must not block."""
 
-    def __init__(self) -> None:
+    def __init__(self, clock: Clock = SYSTEM) -> None:
+        self._clock = clock
         self._numbers = itertools.count()
         self.leave_to_parent()
         forks.connected.add(self)
 
     def leave_to_parent(self) -> None:
         """Start without timers and without a thread, as a forked child must."""
-        self._changed = threading.Condition()
+        self._changed = self._clock.condition()
         self._due: list[tuple[float, int]] = []
         self._calls: dict[int, Callable[[], object]] = {}
         self._running = False
@@ -38,14 +39,12 @@ class Timers:
         with self._changed:
             if not self._running:
                 try:
-                    threading.Thread(
-                        target=self._run, args=[self._changed], name="laila-timers", daemon=True
-                    ).start()
+                    self._clock.start(partial(self._run, self._changed), "laila-timers")
                 except RuntimeError as error:
                     raise Busy(f"this process {error}; try again in a moment") from error
                 self._running = True
             self._calls[number] = call
-            heapq.heappush(self._due, (time.monotonic() + seconds, number))
+            heapq.heappush(self._due, (self._clock.now() + seconds, number))
             if self._due[0][1] == number:
                 self._changed.notify()
         return partial(self._cancel, number)
@@ -76,7 +75,7 @@ class Timers:
                 if not self._due:
                     self._running = False
                     return None
-                if (left := self._due[0][0] - time.monotonic()) > 0:
+                if (left := self._due[0][0] - self._clock.now()) > 0:
                     changed.wait(left)
                 elif call := self._calls.pop(heapq.heappop(self._due)[1], None):
                     return call

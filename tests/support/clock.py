@@ -4,7 +4,6 @@ A test of a lease acquires it, advances the clock, and asserts:
 
     clock = ManualClock()
     hold = service_on(clock).lock("report").acquire()
-    clock.until_waiting(1)  # the thread that renews the lease
     clock.advance(10 * TTL)  # stops at each renewal, and lets it finish
     assert hold.valid
 
@@ -18,7 +17,9 @@ import math
 import threading
 import time
 from collections.abc import Callable
+from concurrent.futures import Future
 from dataclasses import dataclass, field
+from queue import Empty, SimpleQueue
 from typing import Any, TypeVar
 
 from laila.system.clock import Clock
@@ -67,6 +68,9 @@ class ManualClock(Clock):
     def condition(self, lock: Any = None) -> threading.Condition:
         return _Condition(self, lock)
 
+    def queue(self) -> SimpleQueue[Any]:
+        return _Queue(self)
+
     def advance(self, seconds: float) -> None:
         """Let `seconds` pass on a machine that is infinitely fast: all work that falls due is done on time."""
         end = self.seconds + seconds
@@ -84,38 +88,39 @@ class ManualClock(Clock):
 
     def run(self, call: Callable[[], T], limit: float = 3600.0) -> T:
         """Return the result of a call that waits for this clock, which advances for at most `limit` seconds."""
-        results: list[T] = []
-        errors: list[BaseException] = []
-
-        def work() -> None:
-            try:
-                results.append(call())
-            except BaseException as error:
-                errors.append(error)
-
         end = self.seconds + limit
-        thread = self.start(work)
+        outcome = self.submit(call)
         with self._changed:
-            self._settle()
-            while thread.is_alive():
+            while not outcome.done():
                 due = self._next_due()
                 assert due <= end, f"{call} has not returned after {limit:g} s on the manual clock"
                 self._move_to(due)
                 self._settle()
-        if errors:
-            raise errors.pop()
-        return results[0]
+        return outcome.result()
 
-    def start(self, call: Callable[[], object]) -> threading.Thread:
+    def submit(self, call: Callable[[], T]) -> Future[T]:
+        """Begin a call in a thread of its own, and return when it waits for this clock or has ended."""
+        outcome = Future[T]()
+
+        def work() -> None:
+            try:
+                outcome.set_result(call())
+            except BaseException as error:
+                outcome.set_exception(error)
+
+        self.start(work)
+        self.advance(0)
+        return outcome
+
+    def start(self, call: Callable[[], object], name: str = "on-the-manual-clock") -> threading.Thread:
         """Start a thread, which must wait for this clock or end before the clock advances."""
-        thread = threading.Thread(target=call, name="on-the-manual-clock", daemon=True)
         with self._changed:
-            thread.start()
+            thread = super().start(call, name)
             self._running.add(thread)
         return thread
 
     def until_waiting(self, threads: int) -> None:
-        """Return when this many threads wait. The clock does not know of a new thread before its first wait."""
+        """Return when this many threads wait. A thread that `start` has not started is unknown until it waits."""
         with self._changed:
             found = self._changed.wait_for(lambda: len(self._waiters) >= threads, TIMEOUT)
             assert found, f"{len(self._waiters)} threads wait for the manual clock, not {threads}"
@@ -226,3 +231,19 @@ class _Event(threading.Event):
     def wait(self, timeout: float | None = None) -> bool:
         with self._changed:
             return self.is_set() or self._changed.wait(timeout)
+
+
+class _Queue(SimpleQueue[Any]):
+    def __init__(self, clock: ManualClock) -> None:
+        self._changed = _Condition(clock)
+
+    def put(self, item: Any, block: bool = True, timeout: float | None = None) -> None:
+        with self._changed:
+            super().put(item)
+            self._changed.notify()
+
+    def get(self, block: bool = True, timeout: float | None = None) -> Any:
+        with self._changed:
+            if not self._changed.wait_for(self.qsize, timeout if block else 0):
+                raise Empty
+            return self.get_nowait()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 import time
+from queue import Empty
 
 import pytest
 
@@ -88,3 +89,15 @@ def test_run_fails_if_the_call_never_returns() -> None:
     with pytest.raises(AssertionError, match="has not returned after 3600 s"):
         clock.run(never.wait)
     never.set()
+
+
+def test_a_queue_times_out_by_the_clock() -> None:
+    clock = ManualClock(0.0)
+    queue = clock.queue()
+    with pytest.raises(Empty):
+        clock.run(lambda: queue.get(timeout=7))
+    assert clock.now() == 7
+    waiting = clock.submit(lambda: queue.get(timeout=7))
+    assert not waiting.done()
+    queue.put("item")
+    assert waiting.result(60) == "item"
