@@ -21,7 +21,6 @@ from __future__ import annotations
 
 import math
 import sys
-import threading
 from _thread import LockType, allocate_lock
 from abc import ABC, abstractmethod
 from dataclasses import dataclass, field
@@ -40,6 +39,7 @@ from laila.locks.callers import (
     shares_thread,
 )
 from laila.system import forks
+from laila.system.clock import SYSTEM, Clock
 from laila.system.closable import Closable
 from laila.system.name_rules import check_name
 from laila.system.servers.interrupts import clean_up, clean_up_briefly, is_interrupted, note_answer
@@ -191,7 +191,7 @@ class Hold(ABC):
         Raises:
             BadValue: `timeout` or `grace` is out of range.
         """
-        deadline = Deadline(timeout)
+        deadline = Deadline(timeout, None, self._lock.service.clock)
         grace = self._lock.service.check_grace(grace)
         while (spare := self.remaining - grace) > 0:
             if deadline.expired:
@@ -203,7 +203,7 @@ class Hold(ABC):
         """Wait until the holder must stop its work, like `wait_lost`, but without blocking the event loop."""
         import asyncio
 
-        deadline = Deadline(timeout)
+        deadline = Deadline(timeout, None, self._lock.service.clock)
         grace = self._lock.service.check_grace(grace)
         while (spare := self.remaining - grace) > 0:
             if deadline.expired:
@@ -330,16 +330,17 @@ class Lock:
             UnsafeVolume: The lock is a file, and its volume has failed `laila volume check`.
             BadValue: `timeout` or `purpose` is not valid.
         """
-        hold = self._try_until(Deadline(timeout), shared, purpose)
+        hold = self._try_for(timeout, shared, purpose)
         if hold is None:
             raise self._timeout_error(timeout)
         return hold
 
     def try_acquire(self, *, shared: bool = False, purpose: str = "") -> Hold | None:
         """Acquire the lock and return the hold, or return None immediately if the lock is not free."""
-        return self._try_until(Deadline(0), shared, purpose)
+        return self._try_for(0, shared, purpose)
 
-    def _try_until(self, deadline: Deadline, shared: bool, purpose: str) -> Hold | None:
+    def _try_for(self, timeout: float | None, shared: bool, purpose: str) -> Hold | None:
+        deadline = Deadline(timeout, None, self.service.clock)
         owner = current_owner()
         self._check_request(owner, purpose, deadline.timeout != 0)
         hold = self.service._acquire(self, deadline, shared, purpose)
@@ -351,8 +352,8 @@ class Lock:
         """Acquire the lock without blocking the event loop. Cancelling the call ends the wait and leaks no hold."""
         owner = current_owner()
         self._check_request(owner, purpose, False)
-        cancelled = threading.Event()
-        deadline = Deadline(timeout, cancelled)
+        cancelled = self.service.clock.event()
+        deadline = Deadline(timeout, cancelled, self.service.clock)
 
         def work() -> Hold:
             hold = self.service._acquire(self, deadline, shared, purpose)
@@ -492,8 +493,9 @@ class LockService(Closable):
     """Short name of the backend, such as "flock", for addresses and messages."""
     capabilities: LockCapabilities
 
-    def __init__(self, node: str = "") -> None:
+    def __init__(self, node: str = "", clock: Clock = SYSTEM) -> None:
         self.node = node_name(node)
+        self.clock = clock
         self.closed = False
         self._holds: dict[tuple[str, object], Hold] = {}
         forks.connected.add(self)

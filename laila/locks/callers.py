@@ -16,7 +16,6 @@ import os
 import socket
 import sys
 import threading
-import time
 from collections.abc import Callable
 from concurrent.futures import Future
 from contextvars import ContextVar
@@ -24,6 +23,7 @@ from dataclasses import dataclass
 from typing import TypeVar
 
 from laila.errors import BadValue
+from laila.system.clock import SYSTEM, Clock
 
 T = TypeVar("T")
 MAX_PURPOSE = 60
@@ -61,7 +61,7 @@ class Holder:
         if not self.pid:
             return "a holder without a record"
         node = f" (node {self.node})" if self.node else ""
-        since = f", since {max(0.0, time.time() - self.since):.0f} s" if self.since else ""
+        since = f", since {max(0.0, SYSTEM.wall() - self.since):.0f} s" if self.since else ""
         purpose = f", for {self.purpose}" if self.purpose else ""
         return f"pid {self.pid} on {self.host}{node}{since}{purpose}"
 
@@ -133,18 +133,22 @@ class Deadline:
         timeout: Seconds from now; None means no limit, and 0 a single attempt. A negative number or NaN raises
             BadValue.
         cancelled: An event that any thread may set to interrupt `sleep` and make `expired` true.
+        clock: The clock that measures the time, from which `cancelled` must come.
     """
 
-    __slots__ = ("_cancelled", "deadline", "timeout")
+    __slots__ = ("_cancelled", "_clock", "deadline", "timeout")
 
-    def __init__(self, timeout: float | None, cancelled: threading.Event | None = None) -> None:
+    def __init__(
+        self, timeout: float | None, cancelled: threading.Event | None = None, clock: Clock = SYSTEM
+    ) -> None:
         if timeout is not None:
             if not timeout >= 0:
                 raise BadValue(f"a timeout must be None or a non-negative number of seconds, not {timeout!r}")
             if timeout == math.inf:
                 timeout = None
         self.timeout = timeout
-        self.deadline = None if timeout is None else time.monotonic() + timeout
+        self.deadline = None if timeout is None else clock.now() + timeout
+        self._clock = clock
         self._cancelled = cancelled
 
     @property
@@ -160,18 +164,18 @@ class Deadline:
     @property
     def expired(self) -> bool:
         """Whether the time is up or the wait was cancelled, so that no further attempt may be made."""
-        return self.cancelled or (self.deadline is not None and time.monotonic() >= self.deadline)
+        return self.cancelled or (self.deadline is not None and self._clock.now() >= self.deadline)
 
     def remaining(self, maximum: float) -> float:
         """Return the seconds that may be waited now: at most `maximum`, at least 0."""
         if self.deadline is None:
             return maximum
-        return min(maximum, max(0.0, self.deadline - time.monotonic()))
+        return min(maximum, max(0.0, self.deadline - self._clock.now()))
 
     def sleep(self, seconds: float) -> bool:
         """Sleep for `seconds`, or until the deadline expires. Return whether the caller should keep waiting."""
         if self._cancelled is None:
-            time.sleep(self.remaining(seconds))
+            self._clock.sleep(self.remaining(seconds))
         else:
             self._cancelled.wait(self.remaining(seconds))
         return not self.expired

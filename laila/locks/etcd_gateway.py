@@ -18,7 +18,7 @@ from urllib.parse import parse_qsl, unquote, urlsplit
 
 from laila.errors import BadConfig
 from laila.locks.lock_server import first_cause
-from laila.system.clock import boot_time
+from laila.system.clock import SYSTEM
 from laila.system.host_port import format_address, split_address
 from laila.system.servers.server_address import ServerAddress
 
@@ -190,20 +190,20 @@ class EtcdGateway:
 
     def _call(self, timeout: float, work: Callable[[Etcd3Client], T]) -> T:
         """Return the result of `work` from the first member that succeeds; begin with the last one that answered."""
-        until = boot_time() + timeout
+        until = SYSTEM.boot() + timeout
         members = len(self._address.hosts)
         first = self._first
         # The first member is tried once more at the end: its idle connection may have been closed meanwhile.
         for attempt in range(members + 1):
             member = (first + attempt) % members
-            budget = (until - boot_time()) / max(1, members - attempt)
+            budget = (until - SYSTEM.boot()) / max(1, members - attempt)
             client = self._client(member, max(budget, 0.01))
             try:
-                answer = self._with_login(client, work, max(until - boot_time(), 0.01))
+                answer = self._with_login(client, work, max(until - SYSTEM.boot(), 0.01))
             except self._failures as error:
                 self.unanswered += 1
                 failure = self.server.cannot_lock(error, _reason(error), refused=_is_denied(error))
-                if _refused(error) or attempt == members or boot_time() >= until:
+                if _refused(error) or attempt == members or SYSTEM.boot() >= until:
                     break
             else:
                 self._first = member

@@ -26,7 +26,6 @@ import json
 import math
 import secrets
 import threading
-import time
 from typing import Any, ClassVar
 
 from laila.locks.base import Deadline, Holder, Lock, LockService
@@ -34,7 +33,7 @@ from laila.locks.callers import holder_record
 from laila.locks.etcd_gateway import EtcdAddress, EtcdGateway, from_base64, to_base64
 from laila.locks.leases import LEASED, Lease, LeasedHold, LeasedRequests
 from laila.locks.lock_server import ServerSettings
-from laila.system.clock import boot_time
+from laila.system.clock import SYSTEM, Clock
 from laila.system.servers.server_address import client_library
 
 WATCH_RETRY_INTERVAL = 0.05
@@ -44,8 +43,8 @@ WATCH_RETRY_INTERVAL = 0.05
 class EtcdLease(Lease):
     """A lease at the server, for all keys of a service."""
 
-    def __init__(self, id: int, sent: float, ttl: float) -> None:
-        super().__init__(sent, ttl)
+    def __init__(self, id: int, sent: float, ttl: float, clock: Clock) -> None:
+        super().__init__(sent, ttl, clock)
         self.id = id
 
 
@@ -82,7 +81,7 @@ class EtcdHold(LeasedHold):
         """The blocking key that was last watched."""
 
     def try_acquire(self, queue: bool) -> int | None:
-        self.since = time.time()
+        self.since = self.service.clock.wall()
         if self.queued:
             return self._check_turn()
         lease = self.service.valid_lease()
@@ -198,9 +197,11 @@ class EtcdService(LockService):
     capabilities = LEASED
     poll_interval: ClassVar[float] = 1.0
 
-    def __init__(self, url: str, *, node: str = "", **options: float | str | None) -> None:
+    def __init__(
+        self, url: str, *, node: str = "", clock: Clock = SYSTEM, **options: float | str | None
+    ) -> None:
         self.settings, address = ServerSettings.parse(url, options)
-        super().__init__(node)
+        super().__init__(node, clock)
         client_library("the etcd lock service", "etcd3gw", "etcd")
         self._address = EtcdAddress.of(address)
         self.server = self._address.server()
@@ -226,15 +227,15 @@ class EtcdService(LockService):
             if lease is not None and lease.remaining < lease.ttl / 2:
                 self.renew([], self.settings.timeout)
             if lease is None or lease.remaining <= 0:
-                sent = boot_time()
+                sent = self.clock.boot()
                 id, ttl = self.gateway.grant(self.settings.timeout, math.ceil(self.settings.ttl))
-                lease = EtcdLease(id, sent, ttl)
+                lease = EtcdLease(id, sent, ttl, self.clock)
                 self.lease = lease
             return lease
 
     def renew(self, requests: list[EtcdHold], timeout: float) -> None:
         lease = self.lease
-        sent = boot_time()
+        sent = self.clock.boot()
         if lease is None:
             return
         if lease.remaining > 0 and self.gateway.renew(timeout, lease.id):

@@ -32,7 +32,6 @@ import contextlib
 import math
 import os
 import threading
-import time
 import weakref
 from functools import partial
 from pathlib import Path
@@ -44,7 +43,7 @@ from laila.locks.callers import Deadline
 from laila.locks.leases import Lease
 from laila.locks.lock_file_state import LockFileState
 from laila.locks.lockfile import LockDirectory, LockFile
-from laila.system.clock import boot_time
+from laila.system.clock import SYSTEM, Clock
 from laila.system.files.bounded_calls import NoResponse
 from laila.system.files.durable_files import make_directory
 from laila.system.files.mounts import remember, require_mounted
@@ -80,21 +79,22 @@ class FlockHold(Hold):
         return str(self._lock.state.check_loss(self.file, self.token))
 
     def _remaining(self) -> float:
-        if self._lock.service.ttl == math.inf:
+        service = self._lock.service
+        if service.ttl == math.inf:
             return 0.0 if self.lost else math.inf
         if self.lease is None:
-            self.lease = Lease(boot_time(), VOLUME_TTL)
-            threading.Thread(target=self._probe, args=(self.lease,), name="laila-probe", daemon=True).start()
+            self.lease = Lease(service.clock.boot(), VOLUME_TTL, service.clock)
+            service.clock.start(partial(self._probe, self.lease, service.clock), "laila-probe")
         return self.lease.remaining
 
-    def _probe(self, lease: Lease) -> None:
+    def _probe(self, lease: Lease, clock: Clock) -> None:
         """Renew `lease` whenever the file server answers. This thread blocks while the server is silent."""
         while True:
-            sent = boot_time()
+            sent = clock.boot()
             if self.lost:
                 return
             lease.renewed(sent)
-            time.sleep(PROBE_INTERVAL)
+            clock.sleep(PROBE_INTERVAL)
 
     def _descriptor(self) -> int | None:
         if self.file.record_lock is not None:  # it belongs to this process, not to the open file
@@ -123,6 +123,7 @@ class FlockService(LockService):
         directory: The directory for the lock files.
         node: This node's name in holder records. Defaults to LAILA_NAME, or else the host name.
         create: Whether to create the directory if it is missing.
+        clock: This process's clock. Tests can replace it.
 
     Raises:
         LockUnavailable: `create` is true and the directory's volume is not mounted.
@@ -133,14 +134,16 @@ class FlockService(LockService):
     capabilities = LockCapabilities(leased=False, survives_holder_pause=True)
     _has_durable_tokens: ClassVar[bool] = True
 
-    def __init__(self, directory: str | os.PathLike[str], *, node: str = "", create: bool = True) -> None:
+    def __init__(
+        self, directory: str | os.PathLike[str], *, node: str = "", create: bool = True, clock: Clock = SYSTEM
+    ) -> None:
         self.directory = local_path(directory, "the directory of lock files").absolute()
         self._directory = LockDirectory(self.directory)
         self._mutex = threading.Lock()
         self._states: weakref.WeakValueDictionary[str, LockFileState] = weakref.WeakValueDictionary()
         self._recent: collections.OrderedDict[str, LockFileState] = collections.OrderedDict()
         self._guard = self._guard_for(self.directory)
-        super().__init__(node)
+        super().__init__(node, clock)
         if create:
             try:
                 require_mounted(self.directory)  # otherwise other nodes would not see a lock
@@ -165,7 +168,7 @@ class FlockService(LockService):
             state = self._states.get(name)
             if state is None:
                 state = LockFileState(
-                    name, self._directory, self.node, durable_tokens=self._has_durable_tokens
+                    name, self._directory, self.node, self.clock, durable_tokens=self._has_durable_tokens
                 )
                 self._states[name] = state
             self._recent[name] = state
@@ -212,7 +215,7 @@ class FlockService(LockService):
         file = state.acquire(deadline, shared)
         if file is None:
             return None
-        since = time.time()
+        since = self.clock.wall()
         try:
             if self._guard is not None:
                 self._guard.require()  # after the wait, during which a check may have failed

@@ -13,7 +13,6 @@ import email.utils
 import json
 import os
 import re
-import time
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -23,7 +22,7 @@ from urllib.parse import parse_qsl, urlsplit
 
 from laila.errors import BadConfig, LockUnavailable
 from laila.locks.lock_server import first_cause
-from laila.system.clock import boot_time
+from laila.system.clock import SYSTEM, Clock
 from laila.system.files.home import expanded
 from laila.system.host_port import format_address
 from laila.system.jitter import jitter
@@ -79,7 +78,8 @@ class KubernetesAddress:
 class KubernetesGateway:
     """One cluster, one namespace. Thread-safe."""
 
-    def __init__(self, address: KubernetesAddress) -> None:
+    def __init__(self, address: KubernetesAddress, clock: Clock) -> None:
+        self._clock = clock
         self._library = client_library("the Kubernetes lock service", "kubernetes", "kubernetes")
         import kubernetes.config  # client_library above reports a missing package
         import urllib3
@@ -113,7 +113,7 @@ class KubernetesGateway:
         found: Object = json.loads(response.data)
         try:
             self._clock_offset = (
-                email.utils.parsedate_to_datetime(response.headers["Date"]).timestamp() - boot_time()
+                email.utils.parsedate_to_datetime(response.headers["Date"]).timestamp() - self._clock.boot()
             )
         except (KeyError, ValueError):
             self._clock_offset = None
@@ -125,7 +125,7 @@ class KubernetesGateway:
         It is never ahead, and about a second behind at most: the Date header has whole seconds.
         """
         offset = self._clock_offset
-        return None if offset is None else boot_time() + offset
+        return None if offset is None else self._clock.boot() + offset
 
     def create(self, timeout: float, body: Mapping[str, Any]) -> Object | None:
         """Create the object and return it; None when it exists already."""
@@ -195,10 +195,10 @@ class KubernetesGateway:
         **arguments: Any,
     ) -> Object | None:
         """Return the answer, or None for a status in `race_statuses`, which means a lost race."""
-        until = boot_time() + timeout
+        until = SYSTEM.boot() + timeout
         may_retry = True
         while True:
-            remaining = max(until - boot_time(), 0.01)
+            remaining = max(until - SYSTEM.boot(), 0.01)
             try:
                 return request(
                     namespace=self.namespace, **KIND, **{"_request_timeout": remaining, **arguments}
@@ -212,9 +212,9 @@ class KubernetesGateway:
                 if may_retry and not status:  # an idle connection may have been closed: try a new one, once
                     may_retry = False
                     pause = 0.0
-            if boot_time() + pause >= until:
+            if SYSTEM.boot() + pause >= until:
                 raise failure
-            time.sleep(pause)
+            SYSTEM.sleep(pause)
 
     def _reason(self, error: BaseException) -> str:
         """Describe the failure: the server's message, else the first cause of the error."""

@@ -22,7 +22,6 @@ from __future__ import annotations
 import math
 import secrets
 import threading
-import time
 from collections import OrderedDict
 from typing import ClassVar
 
@@ -33,7 +32,7 @@ from laila.locks.kubernetes_queue import QueueEntry, QueueState
 from laila.locks.lease_cache import LeaseCache
 from laila.locks.leases import LEASED, LeasedHold, LeasedRequests
 from laila.locks.lock_server import ServerSettings
-from laila.system.clock import boot_time
+from laila.system.clock import SYSTEM, Clock
 
 MAX_CACHED_LEASES = 4096
 """Number of names whose state is cached, in addition to those in use."""
@@ -60,7 +59,7 @@ class KubernetesHold(LeasedHold):
         """Return a new beat, for a message that is sent after this call."""
         with self._mutex:
             self._last += 1
-            self._sent[self._last] = boot_time()
+            self._sent[self._last] = self.service.clock.boot()
             return self._last
 
     def observe(self, state: QueueState, version: int) -> None:
@@ -106,7 +105,7 @@ class KubernetesHold(LeasedHold):
             if own is None:
                 if not turn and not queue:
                     return None
-                record = holder_record(self.service.node, time.time(), self.purpose)
+                record = holder_record(self.service.node, self.service.clock.wall(), self.purpose)
                 entry = QueueEntry(
                     self.request_id, self.shared, self.next_beat(), self.service.ttl, 0, *record
                 )
@@ -114,7 +113,9 @@ class KubernetesHold(LeasedHold):
             elif turn and self.shared and self.lease.remaining < self.lease.ttl / 4:
                 alive = alive.with_beats({self.request_id: self.next_beat()})
             if turn and not self.shared and not (own and own.token):
-                alive = alive.with_token(self.request_id, version, self.next_beat(), time.time())
+                alive = alive.with_token(
+                    self.request_id, version, self.next_beat(), self.service.clock.wall()
+                )
             return None if alive == state else alive
 
         use_cached = self._state is not None
@@ -127,7 +128,7 @@ class KubernetesHold(LeasedHold):
         own = state.holds(self.request_id)
         if own is None or self.lease.remaining <= 0:
             return None
-        self.since = time.time()
+        self.since = self.service.clock.wall()
         return own.token or state.token
 
     def wait_for_turn(self, deadline: Deadline) -> None:
@@ -172,15 +173,17 @@ class KubernetesService(LockService):
     capabilities = LEASED
     poll_interval: ClassVar[float] = 0.5
 
-    def __init__(self, url: str, *, node: str = "", **options: float | str | None) -> None:
+    def __init__(
+        self, url: str, *, node: str = "", clock: Clock = SYSTEM, **options: float | str | None
+    ) -> None:
         self.settings, address = ServerSettings.parse(url, options)
-        super().__init__(node)
+        super().__init__(node, clock)
         self._address = KubernetesAddress.of(address)
         self._after_fork()
 
     def _after_fork(self) -> None:
         self.leases = LeasedRequests(self)
-        self.gateway = KubernetesGateway(self._address)
+        self.gateway = KubernetesGateway(self._address, self.clock)
         self.server = self.gateway.server
         self._mutex = threading.Lock()
         self._caches: OrderedDict[str, LeaseCache] = OrderedDict()
@@ -195,7 +198,7 @@ class KubernetesService(LockService):
         with self._mutex:
             cache = self._caches.get(full_name)
             if cache is None:
-                cache = LeaseCache(self.gateway, full_name)
+                cache = LeaseCache(self.gateway, full_name, self.clock)
                 self._caches[full_name] = cache
             self._caches.move_to_end(full_name)
             if len(self._caches) > MAX_CACHED_LEASES:

@@ -22,7 +22,6 @@ from __future__ import annotations
 
 import contextlib
 import threading
-import time
 from collections.abc import Callable
 from typing import Any
 
@@ -37,7 +36,7 @@ from laila.locks.kubernetes_queue import (
     updated_lease,
     version_of,
 )
-from laila.system.clock import boot_time
+from laila.system.clock import SYSTEM, Clock
 from laila.system.jitter import jitter
 
 WATCH_SECONDS = 20
@@ -59,7 +58,7 @@ class LeaseCache:
     `full_name` is the lock's name with its prefix.
     """
 
-    def __init__(self, gateway: KubernetesGateway, full_name: str) -> None:
+    def __init__(self, gateway: KubernetesGateway, full_name: str, clock: Clock) -> None:
         self.full_name = full_name
         self.name = object_name(full_name)
         self.changed = threading.Condition()
@@ -68,6 +67,7 @@ class LeaseCache:
         self.state = QueueState()
         self.version = 0
         self._gateway = gateway
+        self._clock = clock
         self._lease: dict[str, Any] | None = None
         self._known = False
         self._updated_at = -FALLBACK_POLL_INTERVAL
@@ -95,7 +95,7 @@ class LeaseCache:
         With `use_cached`, an update that changes nothing is checked only against the cached state. The write may have
         succeeded even if this raises.
         """
-        until = boot_time() + timeout
+        until = SYSTEM.boot() + timeout  # it limits real requests
         backoff = INITIAL_BACKOFF
         current = False
         with contextlib.ExitStack() as stack:
@@ -104,35 +104,37 @@ class LeaseCache:
                 stack.callback(self._write_lock.release)
             while True:
                 if not self._known:
-                    self.refresh(max(until - boot_time(), 0.01))
+                    self.refresh(max(until - SYSTEM.boot(), 0.01))
                     current = True
                 with self.changed:
                     lease = self._lease
                     state = self.state
                     version = self.version
                 if lease is None and create:
-                    self._create(max(until - boot_time(), 0.01))
+                    self._create(max(until - SYSTEM.boot(), 0.01))
                     current = True
                     continue
                 wanted = update(state, version)
                 if wanted is None or lease is None:
                     if current or use_cached:
                         return state, version
-                elif (done := self._write(lease, state, wanted, max(until - boot_time(), 0.01))) is not None:
+                elif (
+                    done := self._write(lease, state, wanted, max(until - SYSTEM.boot(), 0.01))
+                ) is not None:
                     return done
-                elif boot_time() >= until:
+                elif SYSTEM.boot() >= until:
                     raise self._gateway.failed(f"other clients keep changing the Lease {self.name}")
                 else:
-                    time.sleep(jitter.uniform(0, backoff))  # jitter, so that competitors take turns
+                    SYSTEM.sleep(jitter.uniform(0, backoff))  # jitter, so that competitors take turns
                     backoff = min(backoff * 2, INITIAL_BACKOFF * 16)
-                self.refresh(max(until - boot_time(), 0.01))
+                self.refresh(max(until - SYSTEM.boot(), 0.01))
                 current = True
 
     def _write(
         self, lease: dict[str, Any], old: QueueState, new: QueueState, timeout: float
     ) -> tuple[QueueState, int] | None:
         try:
-            body = updated_lease(lease, old, new, time.time())
+            body = updated_lease(lease, old, new, self._clock.wall())
         except ValueError as error:
             raise self._gateway.failed(f"the Lease {self.name}: {error}") from None
         response = self._gateway.replace(timeout, body)
@@ -158,7 +160,7 @@ class LeaseCache:
                 f"the Lease {self.name} in {self._gateway.namespace}: {error}"
             ) from None
         with self.changed:
-            self._updated_at = boot_time()
+            self._updated_at = self._clock.boot()
             if version < self.version and unless not in (None, self.serial):
                 return state
             if not self._known or version != self.version or (lease is None) != (self._lease is None):
@@ -195,7 +197,7 @@ class LeaseCache:
         """Whether the member's lease may have ended: by the API server's clock, or without that by the clients'."""
         server_time = self._gateway.server_time()
         if server_time is None or not member.written:
-            return time.time() >= member.sent + member.seconds
+            return self._clock.wall() >= member.sent + member.seconds
         return server_time + CLOCK_RESOLUTION > member.written + member.seconds
 
     def _remaining(self, member: QueueEntry) -> float:
@@ -204,12 +206,12 @@ class LeaseCache:
             beat, since = self._seen.get(member.request_id, (None, 0.0))
         if beat != member.beat:
             return float(member.seconds)
-        by_watching = since + member.seconds - boot_time()
+        by_watching = since + member.seconds - self._clock.boot()
         server_time = self._gateway.server_time()
         if server_time is None or not member.written:
             return by_watching
         by_server = member.written + CLOCK_RESOLUTION + member.seconds - server_time
-        by_clients = member.sent + member.seconds - time.time()
+        by_clients = member.sent + member.seconds - self._clock.wall()
         return min(by_watching, max(by_server, by_clients))
 
     # --- waiting
@@ -229,7 +231,7 @@ class LeaseCache:
                     self.changed.wait(seconds)
             finally:
                 self._waiters -= 1
-            silent = boot_time() - self._updated_at
+            silent = self._clock.boot() - self._updated_at
             due = self.serial == serial and silent >= (
                 POLL_INTERVAL if self._watch_connected else FALLBACK_POLL_INTERVAL
             )

@@ -28,7 +28,7 @@ from typing import Any, ClassVar, Protocol
 from laila.errors import LockUnavailable
 from laila.locks.base import Deadline, Hold, Lock, LockCapabilities
 from laila.locks.lock_server import ActiveRequests, ServerSettings
-from laila.system.clock import boot_time
+from laila.system.clock import Clock
 from laila.system.servers.interrupts import clean_up
 
 LEASED = LockCapabilities(leased=True, survives_holder_pause=False)
@@ -46,10 +46,11 @@ class Lease:
     Thread-safe, because only one attribute is written at a time and an ended lease stays ended.
     """
 
-    __slots__ = ("_ends", "_invalid_reason", "ttl")
+    __slots__ = ("_clock", "_ends", "_invalid_reason", "ttl")
 
-    def __init__(self, sent: float, ttl: float) -> None:
+    def __init__(self, sent: float, ttl: float, clock: Clock) -> None:
         self.ttl = ttl
+        self._clock = clock
         self._ends = sent + ttl * VALID_FRACTION
         self._invalid_reason = ""
 
@@ -64,12 +65,12 @@ class Lease:
     @property
     def remaining(self) -> float:
         """Seconds for which the lease is known to be valid. Zero or negative once it has expired."""
-        return 0.0 if self._invalid_reason else self._ends - boot_time()
+        return 0.0 if self._invalid_reason else self._ends - self._clock.boot()
 
     @property
     def loss(self) -> str:
         """The reason why the lease has ended, or "" while it is valid."""
-        if self._invalid_reason or boot_time() < self._ends:
+        if self._invalid_reason or self._clock.boot() < self._ends:
             return self._invalid_reason
         return f"its lease of {self.ttl:g} s was not renewed in time"
 
@@ -80,11 +81,14 @@ class LeaseRenewer:
     `wake` starts the thread. It exits when `idle()` is true at a renewal, or on `close`. `renew` must not raise.
     """
 
-    def __init__(self, renew: Callable[[], float], idle: Callable[[], bool], first_delay: float) -> None:
+    def __init__(
+        self, renew: Callable[[], float], idle: Callable[[], bool], first_delay: float, clock: Clock
+    ) -> None:
         self._renew = renew
         self._idle = idle
         self._first_delay = first_delay
-        self._changed = threading.Condition()
+        self._clock = clock
+        self._changed = clock.condition()
         self._due = math.inf
         self._closed = False
         self._thread: threading.Thread | None = None
@@ -95,13 +99,12 @@ class LeaseRenewer:
         If `within` is given, the next renewal happens within that many seconds.
         """
         with self._changed:
-            due = boot_time() + (self._first_delay if within is None else within)
+            due = self._clock.boot() + (self._first_delay if within is None else within)
             if self._closed:
                 return
             if self._thread is None:
                 self._due = due
-                self._thread = threading.Thread(target=self._run, name="laila-lease", daemon=True)
-                self._thread.start()
+                self._thread = self._clock.start(self._run, "laila-lease")
             elif within is not None and due < self._due:
                 self._due = due
                 self._changed.notify()
@@ -109,7 +112,7 @@ class LeaseRenewer:
     def _run(self) -> None:
         while True:
             with self._changed:
-                while not self._closed and (wait_time := self._due - boot_time()) > 0:
+                while not self._closed and (wait_time := self._due - self._clock.boot()) > 0:
                     self._changed.wait(wait_time)
                 if self._closed or self._idle():
                     self._thread = None
@@ -117,7 +120,7 @@ class LeaseRenewer:
                 self._due = math.inf
             pause = self._renew()
             with self._changed:
-                self._due = min(self._due, boot_time() + pause)
+                self._due = min(self._due, self._clock.boot() + pause)
 
     def close(self, timeout: float) -> None:
         """End the thread, and wait for it for at most `timeout` seconds. Nothing is renewed afterwards."""
@@ -148,7 +151,7 @@ class LeasedHold(Hold):
         super().__init__(lock, 0, shared, 0.0, purpose)
         self.service = service
         ttl = service.ttl  # read once: etcd may set another one meanwhile
-        self.lease = Lease(boot_time() - ttl, ttl)  # not valid yet
+        self.lease = Lease(service.clock.boot() - ttl, ttl, service.clock)  # not valid yet
         self.queued = False
         """Whether the request may be in the server's queue."""
         self.in_doubt = False
@@ -203,6 +206,7 @@ class LeaseBackend(Protocol):
     """Seconds after which a waiter checks whether it was cancelled or the service was closed."""
     settings: ServerSettings
     leases: LeasedRequests
+    clock: Clock
     closed: bool
 
     @property
@@ -224,11 +228,14 @@ class LeasedRequests:
 
     def __init__(self, service: LeaseBackend) -> None:
         self._service = service
-        self._active = ActiveRequests[LeasedHold]()
+        self._clock = service.clock
+        self._active = ActiveRequests[LeasedHold](service.clock)
         self._mutex = threading.Lock()
         self._pending: dict[Callable[[float], None], float] = {}
         """Removals to retry, each with the time at which to give up. Each takes a timeout."""
-        self._renewer = LeaseRenewer(self._renew_all, self._idle, service.ttl / RENEWALS_PER_LEASE)
+        self._renewer = LeaseRenewer(
+            self._renew_all, self._idle, service.ttl / RENEWALS_PER_LEASE, service.clock
+        )
 
     def acquire(self, request: LeasedHold, deadline: Deadline) -> LeasedHold | None:
         """Return `request` once it holds the lock, or None if the deadline expires. Raises LockUnavailable."""
@@ -281,7 +288,7 @@ class LeasedRequests:
     def remove_later(self, remove: Callable[[float], None], lifetime: float) -> None:
         """Retry `remove` until it succeeds, or until the server has done it itself after `lifetime` seconds."""
         with self._mutex:
-            self._pending[remove] = boot_time() + lifetime + self._service.settings.timeout
+            self._pending[remove] = self._clock.boot() + lifetime + self._service.settings.timeout
         self._renewer.wake(RELEASE_RETRY_DELAY)
 
     def close(self, on_drained: Callable[[], None] = lambda: None) -> None:
@@ -305,20 +312,20 @@ class LeasedRequests:
         """Renew the leases and retry the pending removals. Return the seconds until the next call."""
         service = self._service
         timeout = min(service.settings.timeout, service.ttl / RENEWALS_PER_LEASE)
-        began = boot_time()
+        began = self._clock.boot()
         try:
             service.renew(self._active.snapshot(), timeout)
             self._flush_pending(timeout)
         except LockUnavailable:
             return min(service.ttl / (RENEWALS_PER_LEASE * 4), service.settings.timeout)
         # A lease counts from the request, so a slow response must not delay the next renewal.
-        return max(0.0, began + service.ttl / RENEWALS_PER_LEASE - boot_time())
+        return max(0.0, began + service.ttl / RENEWALS_PER_LEASE - self._clock.boot())
 
     def _flush_pending(self, timeout: float) -> None:
         with self._mutex:
             pending = dict(self._pending)
         for remove, until in pending.items():
-            if boot_time() < until:
+            if self._clock.boot() < until:
                 remove(timeout)
             with self._mutex:
                 self._pending.pop(remove, None)

@@ -13,6 +13,8 @@ and lets them go first.
 4. While others read and a writer waits for them, a new reader stays out until that writer was served, has left, or has
    stalled (writer_heartbeat.py). Otherwise readers with overlapping holds would keep a writer out forever.
 After that the path must still lead to the locked file; if the file was replaced, the new one is locked instead.
+
+Time slices and waits in the kernel take real time, whichever clock the service has.
 """
 
 from __future__ import annotations
@@ -22,10 +24,8 @@ import errno
 import os
 import socket
 import threading
-import time
 from fcntl import LOCK_EX, LOCK_SH, LOCK_UN, flock
 from pathlib import Path
-from time import monotonic
 
 from laila.errors import LockUnavailable
 from laila.locks.callers import Deadline, Holder, holder_record
@@ -41,6 +41,7 @@ from laila.locks.lockfile import (
 from laila.locks.token_ceiling import TokenCeiling
 from laila.locks.waiters import WaitersFile, WaiterThread
 from laila.locks.writer_heartbeat import WriterHeartbeat, Writers
+from laila.system.clock import SYSTEM, Clock
 from laila.system.files.bounded_calls import BoundedCalls
 from laila.system.files.durable_files import fdatasync, try_flock
 from laila.system.files.revalidation import MISSING, SMB, listed_inode, revalidate
@@ -96,19 +97,22 @@ def _recorded_holder(file: LockFile) -> Holder | None:
 class LockFileState:
     """A lock file, its gate file and its ceiling. Thread-safe; the lock itself guards the tokens."""
 
-    def __init__(self, name: str, directory: LockDirectory, node: str, *, durable_tokens: bool) -> None:
+    def __init__(
+        self, name: str, directory: LockDirectory, node: str, clock: Clock, *, durable_tokens: bool
+    ) -> None:
         self.name = name
         self.closed = False
         self._directory = directory
         self._path = f"{directory.path}/{name}.lock"
         self._node = node
+        self._clock = clock
         self._slice_ends = 0.0
         self._released_at = 0.0
         self._last_content: bytes | None = None  # the last record that this process wrote, and its token
         self._last_token = 0
         self._template = b""
         self._ceiling = TokenCeiling(f"{directory.path}/.{name}.ceiling", durable_tokens)
-        self.bounded_calls = BoundedCalls(f"laila-flock {name}")
+        self.bounded_calls = BoundedCalls(f"laila-flock {name}", clock)
         self.reset()
 
     def reset(self) -> None:
@@ -116,7 +120,7 @@ class LockFileState:
         self._purpose: str | None = None
         self._idle: list[LockFile] = []
         self._gate = WaitersFile(self._directory, self.name)
-        self._heartbeat = WriterHeartbeat(f"{self._directory.path}/.{self.name}.writer")
+        self._heartbeat = WriterHeartbeat(f"{self._directory.path}/.{self.name}.writer", self._clock)
         self._waiter_thread = WaiterThread(self.name, self.block, self.release)
 
     # --- acquiring
@@ -134,7 +138,7 @@ class LockFileState:
 
     def _must_queue(self, shared: bool) -> bool:
         """Whether others are waiting and this process has had its turn."""
-        now = monotonic()
+        now = SYSTEM.now()
         if now < self._slice_ends:
             return False
         if (shared or now - self._released_at < TIME_SLICE) and self._has_waiters():
@@ -188,8 +192,8 @@ class LockFileState:
         return None
 
     def _wait_in_queue(self, deadline: Deadline, shared: bool) -> LockFile | None:
-        if monotonic() - self._released_at < 2 * YIELD_TIME:
-            time.sleep(YIELD_TIME)
+        if SYSTEM.now() - self._released_at < 2 * YIELD_TIME:
+            SYSTEM.sleep(YIELD_TIME)
         if shared and not self._yield_to_writer(deadline):
             return None
         if deadline.timeout == 0:
@@ -206,7 +210,7 @@ class LockFileState:
                 self._gate.leave()
             else:
                 file.at_gate = True  # left after the release: until then others have to wait anyway
-        self._slice_ends = monotonic() + TIME_SLICE
+        self._slice_ends = SYSTEM.now() + TIME_SLICE
         return file
 
     def _wait(self, deadline: Deadline, shared: bool) -> LockFile | None:
@@ -345,7 +349,7 @@ class LockFileState:
             file.close()
         else:
             self._recycle(file)
-        self._released_at = monotonic()
+        self._released_at = SYSTEM.now()
         if at_gate:
             self._gate.leave()
 

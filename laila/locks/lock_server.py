@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Generic, TypeVar
 
 from laila.errors import BadConfig
+from laila.system.clock import SYSTEM, Clock
 from laila.system.servers.server_address import one_line, split
 
 Request = TypeVar("Request")
@@ -41,8 +41,8 @@ class ServerSettings:
 class ActiveRequests(Generic[Request]):
     """The requests that still need a service's connections, so that closing it can wait for them. Thread-safe."""
 
-    def __init__(self) -> None:
-        self._changed = threading.Condition()
+    def __init__(self, clock: Clock = SYSTEM) -> None:
+        self._changed = clock.condition()
         self._requests: set[Request] = set()
 
     def add(self, request: Request) -> None:

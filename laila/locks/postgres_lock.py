@@ -31,7 +31,6 @@ import contextlib
 import hashlib
 import math
 import threading
-import time
 from collections.abc import Callable
 from functools import partial
 from typing import Any, TypeVar
@@ -41,7 +40,7 @@ from laila.locks.base import Deadline, Hold, Holder, Lock, LockCapabilities, Loc
 from laila.locks.callers import holder_record
 from laila.locks.leases import LEASED, RENEWALS_PER_LEASE, Lease, LeaseRenewer
 from laila.locks.lock_server import ActiveRequests, ServerSettings
-from laila.system.clock import boot_time
+from laila.system.clock import SYSTEM, Clock
 from laila.system.servers.interrupts import clean_up
 from laila.system.servers.postgres_schemas import begin_creation, has_lock_table
 from laila.system.servers.postgres_session import (
@@ -116,9 +115,11 @@ class PostgresService(LockService):
     kind = "postgresql"
     capabilities = LockCapabilities(leased=False, survives_holder_pause=True)
 
-    def __init__(self, url: str, *, node: str = "", **options: float | str | None) -> None:
+    def __init__(
+        self, url: str, *, node: str = "", clock: Clock = SYSTEM, **options: float | str | None
+    ) -> None:
         self.settings, address = ServerSettings.parse(url, options)
-        super().__init__(node)
+        super().__init__(node, clock)
         client_library("the postgresql lock service", "psycopg", "postgres")
         ttl = self.settings.ttl
         timeout = self.settings.timeout
@@ -135,7 +136,7 @@ class PostgresService(LockService):
         self.probed = ActiveRequests[PostgresHold]()
         self._waiting = ActiveRequests[PostgresSession]()
         self._is_checking_role = False
-        self.prober = LeaseRenewer(self._probe_all, self._is_idle, self.ttl / RENEWALS_PER_LEASE)
+        self.prober = LeaseRenewer(self._probe_all, self._is_idle, self.ttl / RENEWALS_PER_LEASE, self.clock)
 
     def _is_idle(self) -> bool:
         return not self.probed.snapshot() and not self._waiting.snapshot()
@@ -149,7 +150,7 @@ class PostgresService(LockService):
             hold.start_probe()
         if self._waiting.snapshot() and not self._is_checking_role:
             self._is_checking_role = True
-            threading.Thread(target=self._check_role, name="laila-probe", daemon=True).start()
+            self.clock.start(self._check_role, "laila-probe")
         return self.ttl / RENEWALS_PER_LEASE
 
     def _check_role(self) -> None:
@@ -345,26 +346,26 @@ class PostgresHold(Hold):
     def __init__(
         self, service: PostgresService, session: PostgresSession, lock: Lock, shared: bool, purpose: str
     ) -> None:
-        super().__init__(lock, 0, shared, time.time(), purpose)
+        super().__init__(lock, 0, shared, service.clock.wall(), purpose)
         self._service = service
         self._session = session
         self._socket = session.fileno()
         self._session_lock = threading.Lock()
         self._is_probing = False
-        self._lease = Lease(boot_time(), service.ttl)  # the query for the token follows
+        self._lease = Lease(service.clock.boot(), service.ttl, service.clock)  # the token's query follows
 
     def start_probe(self) -> None:
         """Renew the lease by a query, in a thread of its own: one silent connection must not delay the others."""
         if not self._is_probing and not self._loss:
             self._is_probing = True
-            threading.Thread(target=self._probe, name="laila-probe", daemon=True).start()
+            self._service.clock.start(self._probe, "laila-probe")
 
     def _probe(self) -> None:
         # It has no timeout: giving up closes the connection, which would release the lock without any grace.
-        patient_until = boot_time() + self._service.settings.timeout
+        patient_until = SYSTEM.boot() + self._service.settings.timeout
 
         def is_unwanted() -> bool:
-            return bool(self._loss or self._released.locked()) and boot_time() >= patient_until
+            return bool(self._loss or self._released.locked()) and SYSTEM.boot() >= patient_until
 
         with self._session_lock:
             if reason := self._query_loss(math.inf, is_unwanted):
@@ -397,7 +398,7 @@ class PostgresHold(Hold):
             return "it was released"
         if self._session.broken:
             return self._lease.loss or "its connection ended"
-        sent = boot_time()
+        sent = self._service.clock.boot()
         read = partial(self._session.read, timeout=timeout, stop=stop)
         try:
             rows = read(_HOLD, self._lock.state, allowed=(NO_TABLE,))

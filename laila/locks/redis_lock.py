@@ -31,7 +31,6 @@ from __future__ import annotations
 
 import json
 import secrets
-import time
 from typing import Any, ClassVar
 
 from laila.errors import LockRefused
@@ -39,7 +38,7 @@ from laila.locks.base import Deadline, Holder, Lock, LockService
 from laila.locks.callers import holder_record
 from laila.locks.leases import LEASED, RENEWALS_PER_LEASE, LeasedHold, LeasedRequests
 from laila.locks.lock_server import ServerSettings
-from laila.system.clock import boot_time
+from laila.system.clock import SYSTEM, Clock
 from laila.system.servers.redis_client import Command, RedisClient, RedisReply
 from laila.system.servers.server_address import UnsuitableServerError, client_library
 
@@ -183,8 +182,9 @@ class RedisHold(LeasedHold):
         self._retry_at = 0.0
 
     def try_acquire(self, queue: bool) -> int | None:
-        sent = boot_time()
-        self.since = time.time()
+        clock = self.service.clock
+        sent = clock.boot()
+        self.since = clock.wall()
         self.queued = queue
         record = json.dumps(holder_record(self.service.node, self.since, self.purpose))
         with self.asking(self.service.client):
@@ -194,14 +194,16 @@ class RedisHold(LeasedHold):
         if granted == 1:
             self.lease.renewed(sent)
             return int(number)
-        self._retry_at = boot_time() + min(int(number) / 1000 + 0.01, self.lease.ttl / RENEWALS_PER_LEASE)
+        self._retry_at = clock.boot() + min(int(number) / 1000 + 0.01, self.lease.ttl / RENEWALS_PER_LEASE)
         return None
 
     def wait_for_turn(self, deadline: Deadline) -> None:
         """Block until the server signals, a retry is due, the deadline expires or the service is closed."""
         service = self.service
-        while not (deadline.expired or service.closed or boot_time() >= self._retry_at):
-            seconds = max(0.01, deadline.remaining(min(self._retry_at - boot_time(), service.poll_interval)))
+        while (left := self._retry_at - service.clock.boot()) > 0 and not (
+            deadline.expired or service.closed
+        ):
+            seconds = max(0.01, deadline.remaining(min(left, service.poll_interval)))
             if (
                 service.execute(("BLPOP", f"{self.keys[-1]}:{self.request_id}", seconds)).results[0]
                 is not None
@@ -233,9 +235,11 @@ class RedisService(LockService):
     capabilities = LEASED
     poll_interval: ClassVar[float] = 0.5
 
-    def __init__(self, url: str, *, node: str = "", **options: float | str | None) -> None:
+    def __init__(
+        self, url: str, *, node: str = "", clock: Clock = SYSTEM, **options: float | str | None
+    ) -> None:
         self.settings, address = ServerSettings.parse(url, options)
-        super().__init__(node)
+        super().__init__(node, clock)
         client_library("the redis lock service", "redis", "redis")
         self._url = address
         self._after_fork()
@@ -296,7 +300,7 @@ class RedisService(LockService):
         if not holds:
             return
         renewals = [self.script(RENEW, hold.keys, hold.request_id) for hold in holds]
-        sent = boot_time()
+        sent = self.clock.boot()
         for hold, answer in zip(holds, self.execute(*renewals, timeout=timeout).results, strict=True):
             if answer == 1:
                 hold.lease.renewed(sent)

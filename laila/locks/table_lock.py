@@ -24,7 +24,6 @@ import os
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from queue import Empty, SimpleQueue
-from time import sleep
 from typing import ClassVar, Literal, cast
 
 from msgspec.structs import replace
@@ -54,7 +53,7 @@ from laila.pools.lock_queue import (
 )
 from laila.pools.lock_queues import MAX_WAIT
 from laila.pools.table import Table
-from laila.system.clock import boot_time
+from laila.system.clock import SYSTEM, Clock
 from laila.system.keyring import Secret, cluster_keyring
 from laila.tables.opening import open_table
 from laila.tables.retrying_table import is_transient
@@ -101,10 +100,11 @@ class TableHold(LeasedHold):
 
     def try_acquire(self, queue: bool) -> int | None:
         renewal_interval = self.call.ttl / RENEWALS_PER_LEASE
-        sent = boot_time()
+        clock = self.service.clock
+        sent = clock.boot()
         request = self._ask_for_lock(queue, self._deadline.remaining(min(renewal_interval, MAX_WAIT)))
-        if request is not None and request.token is not None and boot_time() - sent > renewal_interval:
-            sent = boot_time()  # the answer was slow, so the lease has too little left
+        if request is not None and request.token is not None and clock.boot() - sent > renewal_interval:
+            sent = clock.boot()  # the answer was slow, so the lease has too little left
             request = self._ask_for_lock(queue, 0.0)
         if request is None or request.token is None:
             return None
@@ -172,9 +172,14 @@ class TableService(LockService):
     poll_interval: ClassVar[float] = 1.0
 
     def __init__(
-        self, table: Table, settings: ServerSettings, node: str = "", space: str = NAMED_LOCKS
+        self,
+        table: Table,
+        settings: ServerSettings,
+        node: str = "",
+        space: str = NAMED_LOCKS,
+        clock: Clock = SYSTEM,
     ) -> None:
-        super().__init__(node)
+        super().__init__(node, clock)
         self.table = table
         self.settings = settings
         self._space = space
@@ -196,7 +201,7 @@ class TableService(LockService):
         holds = [request for request in requests if request.needs_renewal]
         for start in range(0, len(holds), MAX_CALLS):
             batch = holds[start : start + MAX_CALLS]
-            sent = boot_time()
+            sent = self.clock.boot()
             for hold, request in zip(batch, self.ask([hold.call for hold in batch], timeout), strict=True):
                 if loss := hold.loss_in(request):
                     hold.lease.invalidate(loss)
@@ -241,9 +246,11 @@ class TableService(LockService):
         """Return the answers to calls for which a caller of the lock waits. Raises LockUnavailable."""
         with self._as_lock_errors():
             # The comparison gives a new table its id, which a caller that only inspects must not do.
-            if calls[0].action != "inspect" and boot_time() >= self._compare_at:
+            if calls[0].action != "inspect" and self.clock.boot() >= self._compare_at:
                 is_certain = self.table.require_common(min(COMPARISON_TIMEOUT, self.ttl / 5))
-                self._compare_at = math.inf if is_certain else boot_time() + self.ttl / RENEWALS_PER_LEASE
+                self._compare_at = (
+                    math.inf if is_certain else self.clock.boot() + self.ttl / RENEWALS_PER_LEASE
+                )
             try:
                 return self._retry(calls, calls[0].wait + self.settings.timeout, on_doubt, has_given_up)
             except UnknownPool:
@@ -275,15 +282,15 @@ class TableService(LockService):
         on_doubt: Callable[[], None] = lambda: None,
         has_given_up: Callable[[], bool] = lambda: False,
     ) -> Answers:
-        deadline = boot_time() + timeout
+        deadline = self.clock.boot() + timeout
         pause = _FIRST_PAUSE
         while True:
             try:
                 return self._attempt(calls, deadline, on_doubt, has_given_up)
             except LailaError as error:
-                if not is_transient(error) or boot_time() + pause >= deadline:
+                if not is_transient(error) or self.clock.boot() + pause >= deadline:
                     raise
-            sleep(pause)
+            self.clock.sleep(pause)
             pause = min(2 * pause, _MAX_PAUSE)
             if has_given_up():
                 raise _GivenUpError
@@ -300,15 +307,15 @@ class TableService(LockService):
 
         The earlier nodes may still answer, so a short patience fails no call when all nodes are merely slow.
         """
-        outcomes = SimpleQueue[LockAnswers | Exception]()
-        began = boot_time()
+        outcomes: SimpleQueue[LockAnswers | Exception] = self.clock.queue()
+        began = self.clock.boot()
         submissions: list[Submission] = [self.table.submit_lock_calls(calls, outcomes.put)]
         patience = min(self.ttl / 10, MAX_PATIENCE)
         overdue_at = began + calls[0].wait + patience
         failures = 0
         is_answered = False
         try:
-            while (now := boot_time()) < deadline:
+            while (now := self.clock.boot()) < deadline:
                 try:
                     outcome = outcomes.get(
                         timeout=max(0.0, min(overdue_at, deadline, now + self.poll_interval) - now)
@@ -316,8 +323,8 @@ class TableService(LockService):
                 except Empty:
                     if has_given_up():
                         raise _GivenUpError from None
-                    if boot_time() >= overdue_at:
-                        overdue_at = boot_time() + patience * len(submissions)
+                    if self.clock.boot() >= overdue_at:
+                        overdue_at = self.clock.boot() + patience * len(submissions)
                         if submissions[-1].reroute():
                             with contextlib.suppress(LailaError):  # the earlier ones may yet be answered
                                 submissions.append(
@@ -357,7 +364,12 @@ class StoreLocks(TableService):
 
 
 def connect_table(
-    url: str, *, node: str = "", secret: Secret | None = None, **options: float | str | None
+    url: str,
+    *,
+    node: str = "",
+    secret: Secret | None = None,
+    clock: Clock = SYSTEM,
+    **options: float | str | None,
 ) -> TableService:
     """Return the lock service on nodes or in S3, which is not contacted yet. `connect` describes the arguments."""
     settings, address = ServerSettings.parse(url, options)
@@ -368,7 +380,8 @@ def connect_table(
     elif "?" in address:
         unknown = address.partition("?")[2].partition("=")[0]
         raise BadConfig(f"locks on nodes have no option {unknown!r}; the options are ttl, timeout and prefix")
-    return TableService(open_table(address, cluster_keyring(secret), lazily=True), settings, node)
+    table = open_table(address, cluster_keyring(secret), lazily=True, clock=clock)
+    return TableService(table, settings, node, clock=clock)
 
 
 def _without_waiting(calls: Sequence[LockCall]) -> list[LockCall]:

@@ -14,12 +14,11 @@ from __future__ import annotations
 import contextlib
 import os
 import secrets
-import threading
-import time
 from enum import Enum, auto
 
 from laila.errors import LockUnavailable
 from laila.locks.lockfile import LockFile
+from laila.system.clock import Clock
 
 INTERVAL = 0.25
 """Seconds between two beats."""
@@ -42,9 +41,10 @@ class Writers(Enum):
 class WriterHeartbeat:
     """The heartbeat of one lock name, for all threads of a service. A writer waits inside `with heartbeat:`."""
 
-    def __init__(self, path: str) -> None:
+    def __init__(self, path: str, clock: Clock) -> None:
         self._path = path
-        self._changed = threading.Condition()
+        self._clock = clock
+        self._changed = clock.condition()
         self._writers = 0
         self._running = False
         self._closed = False
@@ -53,7 +53,7 @@ class WriterHeartbeat:
     def __enter__(self) -> None:
         with self._changed:
             if not self._running:
-                threading.Thread(target=self._run, name="laila-flock heartbeat", daemon=True).start()
+                self._clock.start(self._run, "laila-flock heartbeat")
             self._running = True
             self._writers += 1
 
@@ -64,7 +64,7 @@ class WriterHeartbeat:
     def observe(self) -> Writers:
         """Read the file, and compare it with what this service has seen before."""
         beat, age = self._read()
-        now = time.monotonic()
+        now = self._clock.now()
         seen = self._seen
         if beat.startswith(_WAITING) and age >= STALLED_AFTER:
             return Writers.STALLED
@@ -109,6 +109,6 @@ class WriterHeartbeat:
         try:
             with contextlib.closing(LockFile.open(self._path, create=False)) as file:
                 margin = _CLOCK_MARGIN if file.networked else 0.0
-                return file.read(), time.time() - os.fstat(file.fd).st_mtime - margin
+                return file.read(), self._clock.wall() - os.fstat(file.fd).st_mtime - margin
         except (OSError, LockUnavailable):
             return b"", 0.0

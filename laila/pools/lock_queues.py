@@ -21,7 +21,6 @@ from __future__ import annotations
 import contextlib
 import math
 import threading
-import time
 from collections import OrderedDict, deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
@@ -44,9 +43,9 @@ from laila.pools.lock_queue import (
     Submission,
 )
 from laila.system import forks
-from laila.system.clock import boot_time
+from laila.system.clock import SYSTEM, Clock
 from laila.system.jitter import jitter
-from laila.system.timers import call_later
+from laila.system.timers import Timers
 
 MAX_WAIT = 15.0
 """The longest time for which an answer is held back, in seconds."""
@@ -163,9 +162,10 @@ class _Lock:
     is_scheduled: bool = False
     is_followed: bool = False
 
-    def adopt(self, version: str | None, queue: LockQueue, *, written_after: float, asked_at: float) -> None:
-        """Take a version as the current one. Its new leases have begun between `written_after` and now."""
-        now = boot_time()
+    def adopt(
+        self, version: str | None, queue: LockQueue, *, written_after: float, asked_at: float, now: float
+    ) -> None:
+        """Take a version as the current one. Its new leases have begun between `written_after` and `now`."""
         sightings = {}
         for request in queue.requests:
             sighting = self.sightings.get(request.id)
@@ -193,15 +193,17 @@ class _Lock:
 class LockQueues:
     """The locks in a table. Thread-safe. Its threads run only while there are calls."""
 
-    def __init__(self, table: _QueueStorage) -> None:
+    def __init__(self, table: _QueueStorage, clock: Clock = SYSTEM) -> None:
         self.table_id = ""
         self._table = table
+        self._clock = clock
+        self._timers = Timers(clock)
         self.leave_to_parent()
         forks.connected.add(self)
 
     def leave_to_parent(self) -> None:
         """Start without calls and without threads, as a forked child must."""
-        self._changed = threading.Condition()
+        self._changed = self._clock.condition()
         self._locks = OrderedDict[str, _Lock]()
         self._scheduled = deque[_Lock]()
         self._pending = 0
@@ -253,7 +255,7 @@ class LockQueues:
                 self._start_worker()
 
     def _start_worker(self) -> None:
-        _start_thread(self._work)
+        self._start_thread(self._work)
         self._workers += 1
         self._idle_workers += 1
 
@@ -325,7 +327,9 @@ class LockQueues:
                 lock.own_ids = lock.own_ids.union(call.id for call in calls)
                 return now
             if conflicts >= 2:
-                time.sleep(jitter.uniform(0, min((boot_time() - now.local) * conflicts, _PAUSE)))
+                self._clock.sleep(
+                    jitter.uniform(0, min((self._clock.boot() - now.local) * conflicts, _PAUSE))
+                )
             self._read(lock)
             was_read = True
         raise Busy(f"others keep changing {lock.key} in {self._table.location}; try again")
@@ -342,11 +346,11 @@ class LockQueues:
             version = self._table.put(lock.key, lock.version, _encode(queue), summary)
             if version is None:
                 return False
-        lock.adopt(version, queue, written_after=now.local, asked_at=now.local)
+        lock.adopt(version, queue, written_after=now.local, asked_at=now.local, now=self._clock.boot())
         return True
 
     def _read(self, lock: _Lock) -> None:
-        asked_at = boot_time()
+        asked_at = self._clock.boot()
         (row,) = self._table.get([lock.key])
         try:
             queue = LockQueue() if row is None else _decode(row.value)
@@ -355,7 +359,9 @@ class LockQueues:
             self._replace_damaged(lock, row.version)
             self._read(lock)
             return
-        lock.adopt(row and row.version, queue, written_after=lock.known_at, asked_at=asked_at)
+        lock.adopt(
+            row and row.version, queue, written_after=lock.known_at, asked_at=asked_at, now=self._clock.boot()
+        )
 
     def _replace_damaged(self, lock: _Lock, version: str) -> None:
         """Give the lock to an unknown holder for one lease, by whose end the real one has learned of its loss."""
@@ -369,16 +375,16 @@ class LockQueues:
 
     def _now(self) -> _Moment:
         """Return the time. Raises the errors of the table, which is asked every few seconds."""
-        if boot_time() >= self._reading_ends:
+        if self._clock.boot() >= self._reading_ends:
             self.table_id = self._table.stored_info().id
-            asked_at = boot_time()
+            asked_at = self._clock.boot()
             earliest, latest = self._table.time_bounds()
-            answered_at = boot_time()
+            answered_at = self._clock.boot()
             duration = answered_at - asked_at
             self._reading = _Moment(answered_at, earliest, latest + duration)
             self._reading_ends = answered_at + (CLOCK_AGE if duration < _SLOW_READING else duration)
         reading = self._reading
-        return reading.after(boot_time() - reading.local)
+        return reading.after(self._clock.boot() - reading.local)
 
     # -- waiting --
 
@@ -392,12 +398,14 @@ class LockQueues:
 
         # All waiters are answered at the same moments, so that their renewals share a write.
         period = min(max(waiter.call.ttl / _POLLS_PER_LEASE, _PAUSE), MAX_WAIT)
-        seconds = min(waiter.call.wait, period - time.monotonic() % period)
-        cancel_timer = call_later(seconds, partial(waiter.submission.answer, waiter.position, request))
+        seconds = min(waiter.call.wait, period - self._clock.now() % period)
+        cancel_timer = self._timers.call_later(
+            seconds, partial(waiter.submission.answer, waiter.position, request)
+        )
         with self._changed:
             lock.waiters.add(waiter)
             if not lock.is_followed and self._followers < _MAX_FOLLOWERS:
-                _start_thread(partial(self._follow, lock))
+                self._start_thread(partial(self._follow, lock))
                 lock.is_followed = True
                 self._followers += 1
         waiter.submission.on_end.append(leave)
@@ -409,7 +417,7 @@ class LockQueues:
         while True:
             holders = [request.id for request in lock.queue.requests if request.token is not None]
             if lock.own_ids.issuperset(holders):  # the release will come through here, and so may many more
-                time.sleep(_PAUSE)
+                self._clock.sleep(_PAUSE)
             with self._changed:
                 if not lock.waiters:
                     lock.is_followed = False
@@ -418,7 +426,7 @@ class LockQueues:
             try:
                 self._await_change(lock)
             except LailaError:  # the waiters get it when they renew their leases
-                time.sleep(_PAUSE * 5)
+                self._clock.sleep(_PAUSE * 5)
 
     def _await_change(self, lock: _Lock) -> None:
         version = lock.version
@@ -430,7 +438,7 @@ class LockQueues:
             ):  # the second: a worker has made or read that change
                 return
         outcomes: list[LockAnswers | Exception] = []
-        served = threading.Event()
+        served = self._clock.event()
 
         def reply(outcome: LockAnswers | Exception) -> None:
             outcomes.append(outcome)
@@ -441,11 +449,10 @@ class LockQueues:
         )  # it renews nobody, but removes those that have expired
         served.wait()
         if isinstance(outcomes[0], Exception):
-            time.sleep(_PAUSE * 5)
+            self._clock.sleep(_PAUSE * 5)
 
-
-def _start_thread(target: Callable[[], None]) -> None:
-    try:
-        threading.Thread(target=target, name="laila-lock-queue", daemon=True).start()
-    except RuntimeError as error:
-        raise Busy(f"this process {error}; try again in a moment") from error
+    def _start_thread(self, target: Callable[[], None]) -> None:
+        try:
+            self._clock.start(target, "laila-lock-queue")
+        except RuntimeError as error:
+            raise Busy(f"this process {error}; try again in a moment") from error

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import os
 import threading
-import time
 import zlib
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
@@ -41,6 +40,7 @@ from laila.replication import timeouts
 from laila.replication.addresses import DEFAULT_POOL, NodesAddress, split_node
 from laila.replication.links import Links, StillConnecting
 from laila.replication.served_names import pools_of, refuse_replica
+from laila.system.clock import SYSTEM
 from laila.system.display.store_argument import StoreArgument
 from laila.system.files.extents import THRESHOLD
 from laila.system.files.reserve import is_full
@@ -175,7 +175,7 @@ class NodeTable(Table):
     def require_common(self, timeout: float) -> bool:
         if len(self._addresses) == 1:
             return True
-        deadline = time.monotonic() + timeout
+        deadline = SYSTEM.now() + timeout
         request = TableRequest("info", self._pool).to_wire()
         asked: dict[str, LinkFuture] = {}
         for index, peer in self._reachable(range(len(self._addresses)), timeout):
@@ -188,7 +188,7 @@ class NodeTable(Table):
         tables_by_node = {}
         for address, future in asked.items():
             with contextlib.suppress(LailaError):
-                future.finish(max(0.0, deadline - time.monotonic()))
+                future.finish(max(0.0, deadline - SYSTEM.now()))
                 tables_by_node[split_node(address)[0]] = _result(future, TableInfo)[0].id
             future.abandon()
         if len(set(tables_by_node.values())) > 1:
@@ -259,7 +259,7 @@ class NodeTable(Table):
             raise
 
     def _avoid(self, index: int, peer: Peer) -> None:
-        self._avoided[index] = _Failure(time.monotonic(), peer.instance)
+        self._avoided[index] = _Failure(SYSTEM.now(), peer.instance)
         with contextlib.suppress(Closed):  # the program is exiting
             self._links.redial(self._addresses[index])  # a load balancer may choose another node
 
@@ -287,16 +287,16 @@ class NodeTable(Table):
 
     def _reachable(self, indexes: Iterable[int], timeout: float) -> Iterator[_Node]:
         """Yield those of these nodes that are connected, or whose first handshake succeeds within `timeout` seconds."""
-        deadline = time.monotonic() + timeout
+        deadline = SYSTEM.now() + timeout
         remaining = list(indexes)
         while remaining:
             index = remaining.pop(0)
             try:
                 peer = self._own_links().peer(self._addresses[index])
             except StillConnecting:
-                if time.monotonic() < deadline:
+                if SYSTEM.now() < deadline:
                     remaining.append(index)
-                    time.sleep(_CONNECT_POLL)
+                    SYSTEM.sleep(_CONNECT_POLL)
             except LailaError:
                 continue
             else:
@@ -350,7 +350,7 @@ class NodeTable(Table):
         if not table_id:  # nobody has written to it yet
             return
         last = self._last_lock_answer
-        now = time.monotonic()
+        now = SYSTEM.now()
         if (
             last is not None
             and last.table != table_id

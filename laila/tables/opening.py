@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, TypeAlias
 
 from laila.errors import BadConfig
+from laila.system.clock import SYSTEM, Clock
 from laila.system.files.paths import local_path
 from laila.system.keyring import Secret
 
@@ -44,6 +45,7 @@ def open_table(
     *,
     lazily: bool = False,
     create: bool = True,
+    clock: Clock = SYSTEM,
 ) -> RetryingTable:
     """Connect to the table of a pool or an address. Closing it leaves a pool of the caller open.
 
@@ -53,6 +55,7 @@ def open_table(
         policy: The policy that connects to nodes. Defaults to the active one.
         lazily: Contact no server yet. The first call then raises what this would.
         create: Give a new table its id. A program that only reads passes False.
+        clock: Times the retries during an outage.
 
     Raises:
         BadConfig: The address cannot be served. The message has no password.
@@ -70,11 +73,12 @@ def open_table(
             address = NodesAddress.parse(storage, DEFAULT_POOL)
             nodes = table_of(opened.enter_context(NodeTable(address, secret, policy)), address.application)
             # Nodes may start together with their applications.
-            info = None if lazily else _info(RetryingTable(nodes), create=create)
-            return RetryingTable(nodes, info, opened.pop_all().close)
+            info = None if lazily else _info(RetryingTable(nodes, clock=clock), create=create)
+            return RetryingTable(nodes, info, opened.pop_all().close, clock)
         pool = opened.enter_context(open_pool(storage)) if isinstance(storage, str) else _checked(storage)
         table = pool.table
-        return RetryingTable(table, None if lazily else _info(table, create=create), opened.pop_all().close)
+        info = None if lazily else _info(table, create=create)
+        return RetryingTable(table, info, opened.pop_all().close, clock)
 
 
 def _info(table: Table, *, create: bool) -> TableInfo:

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import math
 import threading
-import time
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import TypeVar
@@ -18,6 +17,7 @@ from laila.errors import Closed, LailaError, OutcomeUnknown, QuorumLost, Storage
 from laila.pools.backend import MAYBE_CHANGED, may_have_run
 from laila.pools.lock_queue import LockCall, Reply, Submission
 from laila.pools.table import ListedRow, StoredRow, Table, TableInfo
+from laila.system.clock import SYSTEM, Clock
 from laila.system.servers import interrupts
 
 T = TypeVar("T")
@@ -64,13 +64,18 @@ class RetryingTable(Table):
     """Repeats the calls on another table. `on_close` releases that one. A closed table raises Closed."""
 
     def __init__(
-        self, table: Table, info: TableInfo | None = None, on_close: Callable[[], None] = lambda: None
+        self,
+        table: Table,
+        info: TableInfo | None = None,
+        on_close: Callable[[], None] = lambda: None,
+        clock: Clock = SYSTEM,
     ) -> None:
         self.location = table.location
         self.argument = table.argument
         self._table = table
         self._info = info
         self._on_close = on_close
+        self._clock = clock
         self._closed = False
         self._first_failure = -math.inf
         self._last_failure = -math.inf
@@ -127,7 +132,7 @@ class RetryingTable(Table):
         return self._repeat(partial(self._table.status_bytes, [key]), doubts) == [None]
 
     def wait(self, key: str, version: str | None, timeout: float, *, patient: bool = False) -> bool:
-        deadline = time.monotonic() + timeout
+        deadline = self._clock.now() + timeout
         try:
             return self._once(partial(self._table.wait, key, version, timeout, patient=patient))
         except LailaError as error:
@@ -136,7 +141,7 @@ class RetryingTable(Table):
         # A read outlasts an outage, or raises its error. If a node only has no room for the wait, the caller polls.
         if self.versions([key]) != [version]:
             return True
-        time.sleep(max(0.0, min(_PAUSE_AFTER_WAIT, deadline - time.monotonic())))
+        self._clock.sleep(max(0.0, min(_PAUSE_AFTER_WAIT, deadline - self._clock.now())))
         return False
 
     def require_common(self, timeout: float) -> bool:
@@ -162,7 +167,7 @@ class RetryingTable(Table):
         For a write, `doubts` collects the errors of the attempts that may have taken effect.
         """
         pause = _FIRST_PAUSE
-        began = time.monotonic()
+        began = self._clock.now()
         while True:
             try:
                 result = self._once(call)
@@ -180,14 +185,14 @@ class RetryingTable(Table):
             else:
                 self._last_failure = -math.inf
                 return result
-            time.sleep(pause)
+            self._clock.sleep(pause)
             pause = min(2 * pause, _MAX_PAUSE)
 
     def _outage(self, call_began: float) -> float:
         """Note a failure, and return the seconds for which this call, or all calls, have been failing."""
         if call_began - self._last_failure > MAX_OUTAGE:
             self._first_failure = call_began
-        now = time.monotonic()
+        now = self._clock.now()
         self._last_failure = now
         return now - min(self._first_failure, call_began)
 

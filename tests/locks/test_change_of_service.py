@@ -7,16 +7,16 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from itertools import pairwise
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 
 from laila.agents import DistributedAgent
 from laila.errors import LockLost
-from laila.locks import FlockService, flock, lock_file_state, token_ceiling
+from laila.locks import FlockService, lock_file_state, token_ceiling
 from laila.stores.shared import SharedArtifactStore
 from tests.locks.kube_servers import LeaseApi
 from tests.locks.servers import EtcdServer, PostgresServer, RedisServer, running
+from tests.support.clock import ManualClock
 
 pytestmark = [pytest.mark.real, pytest.mark.xdist_group("postgres")]
 EVERY_PAIR = "fkpkekrkfpeprpferefrf"
@@ -103,13 +103,13 @@ def test_tokens_increase_after_a_power_loss_although_the_clock_was_ahead(
     monkeypatch.setattr(
         token_ceiling, "fdatasync", lambda fd: on_disk.update({ceiling: ceiling.read_bytes()})
     )
-    with FlockService(tmp_path) as service:
+    clock = ManualClock(time.time())
+    with FlockService(tmp_path, clock=clock) as service:
         service.lock("doc").acquire().release()
         on_disk[lock_file] = lock_file.read_bytes()
-        with monkeypatch.context() as ahead:
-            ahead.setattr(flock, "time", SimpleNamespace(time=lambda: time.time() + 600))
-            with service.lock("doc") as hold:
-                lost = hold.token
+        clock.advance(600)
+        with service.lock("doc") as hold:
+            lost = hold.token
     for file in (lock_file, ceiling):
         file.write_bytes(on_disk.get(file, b""))
     with FlockService(tmp_path) as service, service.lock("doc") as hold:

@@ -39,6 +39,7 @@ from tests.locks.lock_conformance import SOON
 from tests.locks.locker import Locker
 from tests.locks.served import TTL, LeasedLock
 from tests.locks.servers import PASSWORD, running, started
+from tests.support.clock import ManualClock
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.real
@@ -512,11 +513,10 @@ class TestQueue:
 class TestView:
     """Without the API server's time, a member counts as dead by this process's clock alone."""
 
-    def test_only_an_entry_whose_beat_was_seen_unchanged_expires(self, monkeypatch):
+    def test_only_an_entry_whose_beat_was_seen_unchanged_expires(self):
         """A full lease since its beat was first seen; a new beat, or another object, starts that anew."""
-        clock = [1000.0]
-        monkeypatch.setattr("laila.locks.lease_cache.boot_time", lambda: clock[0])
-        cache = LeaseCache(Gateway(), "laila/locks/a")
+        clock = ManualClock()
+        cache = LeaseCache(Gateway(), "laila/locks/a", clock)
         member = QueueEntry("a", False, 1, 10, 5, "n", "h", 1, 0.0, "")
 
         def seen(beat: int, version: int) -> frozenset[str]:
@@ -526,15 +526,15 @@ class TestView:
             return cache.expired_entries(state)
 
         assert seen(1, 1) == frozenset()
-        clock[0] += 9.9
+        clock.advance(9.9)
         assert seen(1, 2) == frozenset()  # others changed the object
-        clock[0] += 0.2
+        clock.advance(0.2)
         assert seen(1, 3) == {"a"}
         assert seen(2, 4) == frozenset()
-        clock[0] += 9.9
+        clock.advance(9.9)
         assert cache.expired_entries(cache.state) == frozenset()
         assert cache.expired_entries(cache.state, excluding="a") == frozenset()
-        clock[0] += 0.2
+        clock.advance(0.2)
         assert cache.expired_entries(cache.state) == {"a"}
         assert cache.expired_entries(cache.state, excluding="a") == frozenset()
 

@@ -15,7 +15,6 @@ import signal
 import socket
 import sys
 import threading
-import time
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
@@ -23,6 +22,7 @@ from laila.errors import LailaError, LockLost, LockTimeout, LockUnavailable
 from laila.locks.base import Deadline, Hold, Lock
 from laila.locks.exclusive_run import guard
 from laila.locks.exclusive_run.guard import KEYBOARD_SIGNALS, POLL_INTERVAL, Job, Outcome, send_message
+from laila.system.clock import SYSTEM
 from laila.system.servers import interrupts
 
 TOKEN_VARIABLE = "LAILA_LOCK_TOKEN"  # noqa: S105  # the name of a variable
@@ -271,7 +271,7 @@ def _kill_descendants(unrelated: set[int]) -> None:
     while pids := guard.descendants(excluding=unrelated):
         for pid in pids:
             guard.send_signal(pid, signal.SIGKILL)
-        time.sleep(0.01)
+        SYSTEM.sleep(0.01)
         for pid in pids:
             with contextlib.suppress(ChildProcessError):  # its parent has not ended yet
                 os.waitpid(pid, os.WNOHANG)

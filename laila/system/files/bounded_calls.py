@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import threading
-import time
 from collections.abc import Callable
-from concurrent.futures import Future, wait
+from concurrent.futures import Future
 from typing import TypeVar
 
 from laila.system import forks
+from laila.system.clock import SYSTEM, Clock
 
 T = TypeVar("T")
 
@@ -26,9 +26,10 @@ class BoundedCalls:
         name: The name of the threads.
     """
 
-    def __init__(self, name: str) -> None:
+    def __init__(self, name: str, clock: Clock = SYSTEM) -> None:
+        self._clock = clock
         self._name = name
-        self._hanging: set[Future[object]] = set()
+        self._hanging: set[threading.Event] = set()
         forks.connected.add(self)
 
     def run(self, call: Callable[[], T], timeout: float, discard: Callable[[T], object] | None = None) -> T:
@@ -36,11 +37,13 @@ class BoundedCalls:
 
         A result that comes too late is passed to `discard`.
         """
-        deadline = time.monotonic() + timeout
-        if self._hanging and wait(self._hanging.copy(), timeout).not_done:
-            raise NoResponse
+        deadline = self._clock.now() + timeout
+        for earlier in self._hanging.copy():
+            if not earlier.wait(deadline - self._clock.now()):
+                raise NoResponse
+            self._hanging.discard(earlier)
         result = Future[T]()
-        ended = Future[object]()
+        ended = self._clock.event()
         claim = threading.Lock()  # acquired by whichever comes first: the result, or the caller giving up
 
         def work() -> None:
@@ -54,11 +57,11 @@ class BoundedCalls:
                 elif discard is not None:
                     discard(value)
             finally:
-                ended.set_result(None)
+                ended.set()
 
         try:
-            threading.Thread(target=work, name=self._name, daemon=True).start()
-            wait([result], deadline - time.monotonic())
+            self._clock.start(work, self._name)
+            ended.wait(deadline - self._clock.now())
         except BaseException:  # such as Ctrl-C
             if not claim.acquire(blocking=False) and discard is not None:
                 discard(result.result())
@@ -66,7 +69,6 @@ class BoundedCalls:
         if result.done() or not claim.acquire(blocking=False):
             return result.result()
         self._hanging.add(ended)
-        ended.add_done_callback(self._hanging.discard)
         raise NoResponse
 
     def leave_to_parent(self) -> None:
