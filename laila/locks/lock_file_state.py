@@ -24,6 +24,7 @@ import errno
 import os
 import socket
 import threading
+from concurrent.futures import Future
 from fcntl import LOCK_EX, LOCK_SH, LOCK_UN, flock
 from pathlib import Path
 
@@ -217,9 +218,10 @@ class LockFileState:
         file = self._try(shared)
         if file is not None:
             return file
-        request = self._waiter_thread.submit(shared)
+        request = Future[LockFile]()
         answer: LockFile | None = None
         try:
+            self._waiter_thread.submit(request, shared)
             while True:
                 with contextlib.suppress(TimeoutError):
                     answer = request.result(deadline.remaining(RETRY_INTERVAL))

@@ -119,9 +119,8 @@ class WaiterThread:
     _running: bool = False
     _closed: bool = False
 
-    def submit(self, shared: bool) -> Future[LockFile]:
-        """Queue a request, and return a future for the locked file. The caller owns that file."""
-        request = Future[LockFile]()
+    def submit(self, request: Future[LockFile], shared: bool) -> None:
+        """Queue a request for the locked file, which the caller owns. It must withdraw it even if this raises."""
         with self._changed:
             self._requests[request] = shared
             start = not self._running
@@ -129,7 +128,6 @@ class WaiterThread:
             self._changed.notify()
         if start:
             threading.Thread(target=self._run, name=f"laila-flock {self._name}", daemon=True).start()
-        return request
 
     def withdraw(self, request: Future[LockFile]) -> LockFile | None:
         """Cancel a request. If it was already granted, return the locked file, which the caller then owns."""

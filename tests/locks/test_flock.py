@@ -502,6 +502,24 @@ class TestQueue:
             process.stdin.flush()
             assert int(process.stdout.readline()) > hold.token
 
+    def test_ctrl_c_during_the_start_of_the_waiting_thread_leaves_no_holder(
+        self, service: FlockService, another: LockService, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        def interrupted_start(thread: threading.Thread) -> None:
+            start(thread)
+            if thread.name == "laila-flock a":
+                started.append(thread)
+                raise KeyboardInterrupt
+
+        start = threading.Thread.start
+        started: list[threading.Thread] = []
+        monkeypatch.setattr(threading.Thread, "start", interrupted_start)
+        with service.lock("a"), pytest.raises(KeyboardInterrupt) as interrupt:
+            another.lock("a").acquire(SOON)
+        another.close()
+        started[0].join(SOON)
+        assert service.lock("a").try_acquire() is not None, interrupt  # its traceback keeps the request alive
+
     def test_a_child_does_not_keep_its_dead_parents_lock(self, service: FlockService, place: Path) -> None:
         """A forked child has the parent's descriptors no longer, so the kernel frees the lock with the parent."""
         code = (
