@@ -99,12 +99,15 @@ class LeaseRenewer:
         If `within` is given, the next renewal happens within that many seconds.
         """
         with self._changed:
-            due = self._clock.boot() + (self._first_delay if within is None else within)
+            now = self._clock.boot()
+            due = now + (self._first_delay if within is None else within)
             if self._closed:
                 return
             if self._thread is None:
                 self._due = due
                 self._thread = self._clock.start(self._run, "laila-lease")
+            elif self._due <= now:  # the thread's timeout does not count the time of a suspend
+                self._changed.notify()
             elif within is not None and due < self._due:
                 self._due = due
                 self._changed.notify()
@@ -116,6 +119,7 @@ class LeaseRenewer:
                     self._changed.wait(wait_time)
                 if self._closed or self._idle():
                     self._thread = None
+                    self._changed.notify_all()
                     return
                 self._due = math.inf
             pause = self._renew()
@@ -126,10 +130,9 @@ class LeaseRenewer:
         """End the thread, and wait for it for at most `timeout` seconds. Nothing is renewed afterwards."""
         with self._changed:
             self._closed = True
-            thread = self._thread
-            self._changed.notify()
-        if thread is not None and thread is not threading.current_thread():
-            thread.join(timeout)
+            self._changed.notify_all()
+            if self._thread is not threading.current_thread():
+                self._changed.wait_for(lambda: self._thread is None, timeout)
 
 
 class RetryingClient(Protocol):

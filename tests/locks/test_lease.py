@@ -95,12 +95,23 @@ class TestLeaseRenewer:
         clock.advance(2)
         assert renewals == [1001]
 
+    def test_a_renewal_that_fell_due_during_a_suspend_is_made_when_it_is_woken(
+        self, clock, renewer, renewals
+    ):
+        renewer.wake()
+        clock.advance(0)
+        clock.boot = lambda: clock.now() + 3600
+        renewer.wake(within=1)
+        clock.advance(0)
+        assert renewals == [1000]
+
     def test_closing_ends_it(self, clock, renewer, renewals):
         """Also before its first renewal; afterwards it does not start any more."""
         before = set(threading.enumerate())  # those of earlier tests may end meanwhile
         renewer.wake()
         (thread,) = set(threading.enumerate()) - before
         renewer.close(TIMEOUT)
+        thread.join(TIMEOUT)
         assert not thread.is_alive()
         renewer.wake()
         clock.advance(10)
