@@ -63,6 +63,8 @@ _MAX_CONFLICTS = 200
 _LINGER = 1.0
 """Seconds for which a worker waits for further calls."""
 _PAUSE = 0.1
+_MIN_HOLD = 0.001
+"""Seconds for which an answer is held back at least. The rest of a period can be lost in rounding."""
 _SLOW_READING = 0.25
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -398,7 +400,7 @@ class LockQueues:
 
         # All waiters are answered at the same moments, so that their renewals share a write.
         period = min(max(waiter.call.ttl / _POLLS_PER_LEASE, _PAUSE), MAX_WAIT)
-        seconds = min(waiter.call.wait, period - self._clock.now() % period)
+        seconds = min(waiter.call.wait, max(period - self._clock.now() % period, _MIN_HOLD))
         cancel_timer = self._timers.call_later(
             seconds, partial(waiter.submission.answer, waiter.position, request)
         )
