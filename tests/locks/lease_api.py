@@ -162,7 +162,7 @@ class Handler(BaseHTTPRequestHandler):
     disable_nagle_algorithm = True
     store: ClassVar[Store]
     token: ClassVar[str]
-    behavior: ClassVar[dict[str, Any]] = {"forbid": [], "busy": 0, "asked": {}}
+    behavior: ClassVar[dict[str, Any]] = {"forbid": [], "busy": 0, "retry_after": 0, "asked": {}}
 
     def do_GET(self) -> None:
         self._serve("GET")
@@ -281,6 +281,8 @@ class Handler(BaseHTTPRequestHandler):
     def _send(self, code: int, body: dict[str, Any]) -> None:
         text = json.dumps(body).encode()
         self.send_response(code)
+        if code == 429 and self.behavior["retry_after"]:
+            self.send_header("Retry-After", str(self.behavior["retry_after"]))
         self.send_header("Content-Type", "application/json")
         self.send_header("Content-Length", str(len(text)))
         self.end_headers()

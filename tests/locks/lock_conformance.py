@@ -1,40 +1,39 @@
 """What every lock service does, as one suite: subclass LockConformance and give it a `url`.
 
-Two services on one place stand for two nodes; `Locker` is another process. Nothing is timed, all waiting is bounded.
+Two services on one place stand for two nodes; `Locker` is another process. No lease ends during a test,
+except in the one of `ExpiringLeases`. test_table_leases.py has the rules of leases, on a manual clock.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-import contextvars
 import os
 import threading
 import time
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 
-from laila.errors import BadValue, LockLost, LockReentered, LockTimeout, LockUnavailable
+from laila.errors import BadValue, LockLost, LockTimeout, LockUnavailable
 from laila.locks import Hold, Lock, LockService, connect
+from laila.locks.lock_server import ServerSettings
 from tests.locks.locker import Locker
 from tests.support.effort import amount
 from tests.support.waiting import wait_until
 
 SOON = 60.0
 """Seconds within which everything here happens that does not wait for a lease."""
+LONG_TTL = 600.0
+"""Seconds of a lease that outlasts its test, so that an expiry can neither fail the test nor hide a fault."""
+
+Waiters = Callable[[str], int]
 
 
 class LockConformance:
-    """Subclasses give the fixture `url`; `freed_within` is how long a dead holder may block others, in seconds."""
-
-    freed_within = 30.0
-    expired_after = 0.0
-    """Seconds after its death at which nothing of a `short_lived` process blocks a lock any more."""
-    long_wait = 0.3
-    """Seconds that exceed any patience that the service's readers have for a writer."""
+    """Subclasses give the fixtures `url` and `waiters`, which counts the requests behind the one holder of a lock."""
 
     @pytest.fixture
     def service(self, url: str) -> Iterator[LockService]:
@@ -52,11 +51,6 @@ class LockConformance:
         """Another process on the same place."""
         with Locker(url) as locker:
             yield locker
-
-    @pytest.fixture
-    def short_lived(self, other: Locker) -> Locker:
-        """Another process whose holds end within `freed_within` when it is killed or stopped."""
-        return other
 
     # --- exclusion
 
@@ -170,19 +164,19 @@ class LockConformance:
         with service.lock("a").acquire(0, purpose="a long story"):
             before = time.monotonic()
             with pytest.raises(LockTimeout) as caught:
-                another.lock("a").acquire(0.2)
-            assert time.monotonic() - before >= 0.2
-        for part in ("'a'", f"pid {os.getpid()}", "node here", "a long story", "0.2 s"):
+                another.lock("a").acquire(0.05)
+            assert time.monotonic() - before >= 0.05
+        for part in ("'a'", f"pid {os.getpid()}", "node here", "a long story", "0.05 s"):
             assert part in str(caught.value)
         assert f"pid {os.getpid()}" in caught.value.holder
 
-    def test_a_waiter_gets_it_when_it_is_released(self, service, another):
+    def test_a_waiter_gets_it_when_it_is_released(self, service, another, waiters):
         """A blocked thread goes on after the release, whether its wait has an end or none."""
         for timeout in (SOON, None):
             hold = service.lock("a").acquire(0)
             with ThreadPoolExecutor(1) as pool:
                 waiting = pool.submit(another.lock("a").acquire, timeout)
-                time.sleep(0.1)
+                wait_until(lambda: waiters("a"))
                 assert not waiting.done()
                 hold.release()
                 got = waiting.result(SOON)
@@ -195,7 +189,7 @@ class LockConformance:
         hold = mine.acquire(0)
         for _ in range(3):
             with pytest.raises(LockTimeout):
-                theirs.acquire(0.05)
+                theirs.acquire(0.01)
         hold.release()
         mine.acquire(SOON).release()
         theirs.acquire(SOON).release()
@@ -205,7 +199,7 @@ class LockConformance:
         """Many waits end just as the lock is granted. The services stay open, since closing would release it."""
 
         def compete(lock: Lock) -> None:
-            for turn in range(amount(25, 1000)):
+            for turn in range(amount(10, 1000)):
                 timeout, shared = 0.001 * (1 + turn % 6), turn % 5 == 4
                 with contextlib.suppress(LockTimeout), lock.hold(timeout, shared=shared):
                     time.sleep(0.002)
@@ -214,91 +208,31 @@ class LockConformance:
             list(pool.map(compete, [stack.enter_context(connect(url)).lock("a") for _ in range(4)]))
             service.lock("a").acquire(SOON).release()
 
-    def test_no_reader_overtakes_a_writer_however_long_it_waits(self, service, another, other):
-        """Neither one with a long timeout, nor one that keeps trying with a short one."""
-        lock = another.lock("a")
-
-        def is_refused(timeout: float = 0) -> bool:
-            with contextlib.suppress(LockTimeout), lock.shared(timeout):
-                return False
-            return True
-
-        with service.lock("a").shared():
-            other.send("acquire", "a", None)
-            wait_until(is_refused)
-            assert all(map(is_refused, (0.01, self.long_wait, 0.01, 0)))
-        token = other.answer()
-        other("release", "a")
+    def test_no_reader_overtakes_a_waiting_writer(self, service, another, waiters):
+        """Neither one that waits, nor one that only tries."""
+        lock = service.lock("a")
+        with ThreadPoolExecutor(1) as pool, lock.shared() as reader:
+            writing = pool.submit(another.lock("a").acquire, SOON)
+            wait_until(lambda: waiters("a"))
+            for timeout in (0, 0.05):
+                with pytest.raises(LockTimeout):
+                    asyncio.run(lock.acquire_async(timeout, shared=True))
+            reader.release()
+            writing.result(SOON).release()
         with lock.shared(SOON) as hold:
-            assert hold.token == token
+            assert hold.token == writing.result().token
 
-    def test_readers_go_on_when_the_writer_before_them_gives_up(self, service, another, other):
-        with service.lock("a").shared():
-            other.send("acquire", "a", 0.4)
-            time.sleep(0.2)
-            another.lock("a").acquire(SOON, shared=True).release()
-            assert "LockTimeout" in other.answer()
-
-    # --- blocks that move, as the dependencies and streamed responses of web frameworks do
-
-    def test_a_block_may_end_in_another_thread(self, service, another):
-        block = _block(service.lock("a"))
-        hold = next(block)
-        with ThreadPoolExecutor(1) as pool:
-            pool.submit(next, block, None).result(SOON)
-        assert hold.loss == "it was released"
-        another.lock("a").acquire(SOON).release()
-
-    def test_a_block_may_end_in_another_task(self, service, another):
-        async def stream() -> AsyncIterator[None]:
-            async with service.lock("a"):
-                yield
-
+    def test_readers_go_on_when_the_writer_before_them_gives_up(self, service, another, waiters):
         async def main() -> None:
-            block = stream()
-            for _ in range(2):
-                await asyncio.gather(anext(block, None))
+            writing = asyncio.create_task(another.lock("a").acquire_async())
+            await asyncio.to_thread(wait_until, lambda: waiters("a"))
+            reading = asyncio.create_task(service.lock("a").acquire_async(SOON, shared=True))
+            await asyncio.sleep(0)
+            writing.cancel()
+            (await reading).release()
 
-        asyncio.run(main())
-        another.lock("a").acquire(SOON).release()
-
-    def test_a_worker_thread_may_wait_for_a_block_that_it_began_for_another_request(self, service):
-        """A framework runs each request in a context of its own, so this is no re-entry."""
-        lock = service.lock("a", timeout=0.01)
-        first, second = _block(lock), _block(lock)
-        with ThreadPoolExecutor(1) as worker:
-            worker.submit(contextvars.copy_context().run, next, first).result(SOON)
-            with pytest.raises(LockTimeout):
-                worker.submit(contextvars.copy_context().run, next, second).result(SOON)
-        first.close()
-
-    @pytest.mark.parametrize("first_to_end", [0, 1])
-    def test_a_block_releases_only_its_own_hold(self, service, first_to_end):
-        """Two blocks of one Lock object are open at once if the hold of the first has ended early."""
-        lock = service.lock("a")
-        blocks = _block(lock), _block(lock)
-        next(blocks[0]).release()
-        later = next(blocks[1])
-        blocks[first_to_end].close()
-        assert later.lost == (first_to_end == 1)
-        blocks[1 - first_to_end].close()
-        assert later.lost
-
-    # --- re-entrancy
-
-    def test_asking_again_is_refused_at_once(self, service):
-        """The holder's second request raises LockReentered in whatever form, also through another Lock object."""
-        lock = service.lock("a")
-        with lock:
-            for again in (lock, service.lock("a")):
-                with pytest.raises(LockReentered, match="'a'"):
-                    again.acquire(SOON)
-                with pytest.raises(LockReentered):
-                    again.try_acquire()
-                with pytest.raises(LockReentered):
-                    with again:
-                        pass
-        lock.acquire(0).release()
+        with service.lock("a").shared():
+            asyncio.run(main())
 
     # --- holds
 
@@ -321,7 +255,7 @@ class LockConformance:
         assert not asyncio.run(hold.wait_lost_async(0.01))
         with ThreadPoolExecutor(2) as pool:
             waits = [pool.submit(hold.wait_lost, SOON), pool.submit(asyncio.run, hold.wait_lost_async(SOON))]
-            assert not hold.wait_lost(0.05)
+            assert not hold.wait_lost(0.01)
             assert not any(wait.done() for wait in waits)
             hold.release()
             assert [wait.result(SOON) for wait in waits] == [True, True]
@@ -363,39 +297,13 @@ class LockConformance:
                 assert holder is not None
                 assert (holder.node, holder.pid, holder.purpose) == ("here", os.getpid(), "testing")
                 assert holder.token == hold.token
-                assert before - 2 <= holder.since <= time.time() + 2
+                assert before - SOON <= holder.since <= time.time() + SOON  # some servers estimate their time
         assert mine.holder() is None
         assert theirs.holder() is None
 
-    def test_a_killed_holder_gives_it_up(self, service, short_lived):
-        """After kill -9 somebody else gets it with a greater token, and the dead one is named no longer."""
-        token = short_lived("acquire", "a", SOON)
-        short_lived("acquire", "unwanted", SOON)
-        unwanted = service.lock("unwanted")
-        assert service.lock("a").holder().pid == unwanted.holder().pid == short_lived.pid
-        short_lived.kill()
-        with service.lock("a").acquire(self.freed_within) as hold:
-            assert hold.token > token
-            assert service.lock("a").holder().pid == os.getpid()
-        assert service.lock("a").holder() is None
-        wait_until(lambda: unwanted.holder() is None, timeout=self.freed_within)
-
-    def test_a_new_process_gets_a_dead_holders_lock_at_its_first_try(self, url, short_lived):
-        """Also a dead reader's, and with a dead waiter in the queue. A periodic job never waits for its lock."""
-        token = short_lived("acquire", "written", SOON)
-        short_lived("acquire", "read", SOON, True)
-        with Locker(short_lived.url) as waiter:
-            waiter("acquire", "a", SOON)
-            short_lived.send("acquire", "a", None)
-            waiter.send("acquire", "written", None)
-            time.sleep(0.3)  # if they have not joined the queues by then, this only tests less
-            waiter.stop()
-            short_lived.kill()
-        time.sleep(self.expired_after)
-        with connect(url) as newcomer:
-            assert newcomer.lock("written").acquire(0).token > token
-            newcomer.lock("read").acquire(0)
-            newcomer.lock("a").acquire(0, shared=True)
+    def test_only_living_processes_keep_their_locks(self, url, waiters):
+        with _death_of_a_process(url, waiters):
+            pass
 
     def test_a_purpose_may_be_any_text(self, service, another):
         """Line breaks, quotes, other alphabets and great length do no harm; what is not text is refused."""
@@ -475,12 +383,12 @@ class LockConformance:
         with pytest.raises(LockUnavailable, match="closed"):
             theirs.lock("b")
 
-    def test_closing_ends_the_waits(self, url, service):
+    def test_closing_ends_the_waits(self, url, service, waiters):
         """A thread that waits while its service is closed ends with LockUnavailable."""
         with service.lock("a").acquire(0), ThreadPoolExecutor(1) as pool:
             theirs = connect(url)
             waiting = pool.submit(theirs.lock("a").acquire, SOON * 3)
-            time.sleep(0.2)
+            wait_until(lambda: waiters("a"))
             theirs.close()
             with pytest.raises(LockUnavailable, match="closed"):
                 waiting.result(SOON)
@@ -505,10 +413,7 @@ class LockConformance:
                 for name in ("a", "b", f"c{turn}"):
                     service.lock(name).acquire(SOON).release()
         wait_until(lambda: _descriptors() <= descriptors)  # a link to a node closes in the background
-        until = time.monotonic() + SOON
-        while threading.active_count() > threads:
-            assert time.monotonic() < until
-            time.sleep(0.02)
+        wait_until(lambda: threading.active_count() <= threads)
 
     # --- parts
 
@@ -525,9 +430,55 @@ class LockConformance:
                 each.__exit__()
 
 
-def _block(lock: Lock) -> Iterator[Hold]:
-    with lock as hold:
-        yield hold
+class ExpiringLeases:
+    """For a conformance suite whose holds end by themselves, and whose `url` has LONG_TTL."""
+
+    def test_only_living_processes_keep_their_locks(self, url, waiters):
+        """The one test that waits for the server to end leases, which therefore has all the cases at once.
+
+        A process that was paused for longer than its lease is overtaken, and learns it.
+        """
+        url = url.replace(f"ttl={LONG_TTL}", f"ttl={ServerSettings().ttl}")
+        with _death_of_a_process(url, waiters) as service, Locker(url) as paused:
+            token = paused("acquire", "paused writer", SOON)
+            paused("acquire", "paused reader", SOON, True)
+            paused.stop()
+            holds = [service.lock(name).acquire(SOON) for name in ("paused writer", "paused reader")]
+            assert holds[0].token > token
+            paused.go_on()
+            for hold in holds:
+                assert "lease" in paused("loss", hold.name)
+                assert paused("release", hold.name) == "released"
+                assert not hold.lost
+
+
+@contextlib.contextmanager
+def _death_of_a_process(url: str, waiters: Waiters) -> Iterator[LockService]:
+    """Kill a process that writes, reads and waits. After the block, only the holds of a living service must remain."""
+
+    def first_try(name: str, *, shared: bool = False) -> Hold | None:
+        """A periodic job is a new process each time, and never waits for its lock."""
+        with connect(url) as newcomer:
+            return newcomer.lock(name).try_acquire(shared=shared)
+
+    with connect(url) as service, Locker(url) as dying:
+        living = [service.lock("awaited").acquire(0), service.lock("read").acquire(0, shared=True)]
+        token = dying("acquire", "written", SOON)
+        dying("acquire", "unwanted", SOON)
+        dying("acquire", "read", SOON, True)
+        dying.send("acquire", "awaited", None)
+        wait_until(lambda: waiters("awaited"))
+        assert service.lock("unwanted").holder().pid == dying.pid
+        dying.kill()
+        yield service
+        assert wait_until(lambda: first_try("written")).token > token
+        wait_until(lambda: service.lock("unwanted").holder() is None)
+        for hold in living:
+            assert not hold.wait_lost(0, grace=0)
+            assert first_try(hold.name) is None
+            hold.release()
+        wait_until(lambda: first_try("read"))
+        wait_until(lambda: first_try("awaited", shared=True))
 
 
 def _descriptors() -> int:

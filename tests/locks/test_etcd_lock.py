@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import signal
 import socket
 import threading
-import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
@@ -16,8 +14,10 @@ from laila.errors import BadConfig, LockUnavailable
 from laila.locks import connect
 from laila.locks.etcd_gateway import EtcdAddress, from_base64, to_base64
 from laila.locks.etcd_lock import EtcdService
-from tests.locks.served import LeasedLock, short_leases
+from tests.locks.lock_conformance import LONG_TTL, SOON, ExpiringLeases
+from tests.locks.served import ServedLock
 from tests.locks.servers import PASSWORD, EtcdServer, running, started
+from tests.support.clock import SuspendableClock
 from tests.support.ports import free_port
 from tests.support.waiting import wait_until
 
@@ -29,7 +29,7 @@ def server() -> Iterator[Any]:
     yield from running(EtcdServer)
 
 
-class TestEtcdLock(LeasedLock):
+class TestEtcdLock(ExpiringLeases, ServedLock):
     server_class = EtcdServer
     client = "etcd3gw"
     extra = "etcd"
@@ -45,8 +45,8 @@ class TestEtcdLock(LeasedLock):
         found = server.post("kv/range", {"key": to_base64(prefix), "range_end": to_base64(prefix + "\x7f")})
         return [from_base64(each["key"]) for each in found.get("kvs", [])]
 
-    def waiters(self, server: Any, service: Any) -> int:
-        return len(self.keys(server, f"{service.settings.prefix}a/queue/")) - 1
+    def count_waiters(self, server: Any, service: Any, name: str) -> int:
+        return len(self.keys(server, f"{service.settings.prefix}{name}/queue/")) - 1
 
     def test_a_login_that_expired_is_renewed(self, own):
         """etcd forgets who logged in after some minutes: the service logs in again by itself."""
@@ -59,64 +59,60 @@ class TestEtcdLock(LeasedLock):
 
     def test_another_member_is_asked(self, server):
         """A member that is not there is passed over."""
-        url = server.at(ttl=5, prefix="members/").replace("://", f"://127.0.0.1:{free_port()},")
+        url = server.at(prefix="members/").replace("://", f"://127.0.0.1:{free_port()},")
         with connect(url) as service, service.lock("a").acquire(0) as hold:
             assert not hold.lost
             assert service.lock("a").holder() is not None
 
-    def test_a_frozen_member_is_passed_over(self, own, server):
-        """So is one that does not answer, within the time of one request."""
-        own.signal(signal.SIGSTOP)
-        url = f"etcd://127.0.0.1:{own.port},127.0.0.1:{server.port}?timeout=2&prefix=frozen/"
-        with connect(url) as service, service.lock("a").acquire(0) as hold:
-            assert not hold.lost
+    def test_a_frozen_member_is_passed_over(self, server):
+        """So is one that does not answer. It gets half the time of a request, and the rest must outlast a pause."""
+        with socket.create_server(("127.0.0.1", 0)) as frozen:
+            url = server.at(timeout=8, prefix="frozen/").replace(
+                "://", f"://127.0.0.1:{frozen.getsockname()[1]},"
+            )
+            with connect(url) as service:
+                assert service.lock("a").holder() is None
 
-    @short_leases
-    def test_a_lease_that_was_revoked_is_lost(self, server, service, another):
+    def test_a_lease_that_was_revoked_is_lost(self, server, url, another):
         """Another one gets it with a greater token; the service goes on with a new lease."""
-        hold = service.lock("a").acquire(0)
-        server.post("lease/revoke", {"ID": service.valid_lease().id})
-        with another.lock("a").acquire(10) as later:
-            assert later.token > hold.token
-            assert hold.lost
-            assert "gone" in hold.loss
-        hold.release()
-
-        def works() -> bool:
-            try:
-                service.lock("b").acquire(1).release()
-            except LockUnavailable:
-                return False  # the next renewal will notice
-            return True
-
-        wait_until(works)
+        clock = SuspendableClock()
+        with connect(url, clock=clock) as service:
+            hold = service.lock("a").acquire(0)
+            server.post("lease/revoke", {"ID": service.valid_lease().id})
+            with another.lock("a").acquire(SOON) as later:
+                assert later.token > hold.token
+                assert "gone" in wait_until(
+                    lambda: hold.loss
+                )  # each query waits only a second for the server
+            hold.release()
+            clock.suspend(LONG_TTL / 2)  # so that the lease is due for its renewal
+            service.lock("b").acquire(0).release()
 
     def test_a_place_that_was_deleted_is_taken_anew(self, server, url, service, another):
         """A waiter whose key an administrator deletes goes to the end of the queue and gets nothing before."""
         prefix = f"{service.settings.prefix}a/queue/"
         with connect(url) as last, ThreadPoolExecutor(2) as pool:
             hold = service.lock("a").acquire(0)
-            first = pool.submit(another.lock("a").acquire, 20)
+            first = pool.submit(another.lock("a").acquire, SOON)
             wait_until(lambda: len(self.keys(server, prefix)) == 2)
             [key] = [key for key in self.keys(server, prefix) if key != hold.key]
-            second = pool.submit(last.lock("a").acquire, 20)
+            second = pool.submit(last.lock("a").acquire, SOON)
             wait_until(lambda: len(self.keys(server, prefix)) == 3)
             server.post("kv/deleterange", {"key": to_base64(key)})
             hold.release()
-            got = second.result(20)
+            got = second.result(SOON)
             wait_until(lambda: len(self.keys(server, prefix)) == 2)
-            time.sleep(0.3)
             assert not first.done()
             got.release()
-            assert first.result(20).token > got.token
+            assert first.result(SOON).token > got.token
             first.result().release()
 
     def test_only_the_record_stays_behind(self, server, service, another):
         """Holds, waits and readers leave nothing but the last record; closing ends the lease."""
         with service.lock("a").acquire(0), ThreadPoolExecutor(2) as pool:
-            waits = [pool.submit(another.lock("a").acquire, 0.2, shared=each) for each in (True, False)]
+            waits = [pool.submit(another.lock("a").acquire, 0.05, shared=each) for each in (True, False)]
             for each in waits:
-                assert each.exception(20) is not None
+                assert each.exception(SOON) is not None
         with service.lock("a").shared():
             pass
         assert self.keys(server, service.settings.prefix) == [f"{service.settings.prefix}a/last"]

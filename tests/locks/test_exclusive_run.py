@@ -14,19 +14,21 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from redis import Redis
 
 from laila.cli.main import main
 from laila.locks import connect
 from tests.locks.lock_conformance import SOON
 from tests.locks.servers import PASSWORD, PostgresServer, RedisServer, running
+from tests.support import forked
 from tests.support.lossy_proxy import LossyProxy
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.real
 
 LAILA_LOCK = [sys.executable, "-m", "laila.cli.main", "lock", "job"]
-TTL = 10
-"""Seconds of a lease. Its last tenth is all the time that a guard has to kill the command."""
+PAUSE_MS = 4000
+"""A guard has the last second of a lease to kill the command, and cannot if the machine pauses it just then."""
 STUBBORN = """
 (setsid sh -c 'trap "" TERM; echo $$ >> pids; exec sleep 600' &)
 (trap "" TERM; exec sleep 600) &
@@ -47,7 +49,7 @@ class Copy:
     def __init__(self, folder: Path, address: str, script: str, *options: str) -> None:
         self._log = folder / f"stderr-{id(self)}"
         with self._log.open("w") as log:
-            self.process = subprocess.Popen(
+            self.process = forked.Forked(
                 [*LAILA_LOCK, *options, "--", "sh", "-c", script],
                 cwd=folder,
                 env={**os.environ, "LAILA_LOCKS": address},
@@ -56,6 +58,7 @@ class Copy:
                 stderr=log,
                 text=True,
                 start_new_session=True,
+                imports=["laila.cli.lock", "redis"],
             )
 
     def wait_until_it_says(self, text: str) -> None:
@@ -80,12 +83,25 @@ class Copies:
         self._stack.callback(copy.process.kill)
         return copy
 
-    def active_and_standby(self, address: str, standby_address: str = "") -> tuple[Copy, Copy]:
+    def active(self, address: str) -> Copy:
         active = self.start(address, STUBBORN, "--grace", "0.5")
         wait_until(lambda: self.guard)
-        standby = self.start(standby_address or address, SURVIVORS)
+        return active
+
+    def active_and_standby(self, address: str) -> tuple[Copy, Copy]:
+        active = self.active(address)
+        standby = self.start(address, SURVIVORS)
         standby.wait_until_it_says(f"held by pid {active.process.pid}")
         return active, standby
+
+    def assert_stopped_within_lease(self, server: RedisServer) -> None:
+        """Wait for the end of the active copy's command, whose lease is no longer renewed."""
+        key = "laila/locks/{job}:x"
+        with contextlib.closing(Redis.from_url(server.url)) as client:
+            client.pexpire(key, client.pttl(key) + PAUSE_MS)
+            for pid in (self.folder / "pids").read_text().split():
+                wait_until(lambda pid=pid: not Path("/proc", pid).exists())
+            assert client.exists(key)
 
     @property
     def guard(self) -> int:
@@ -150,20 +166,18 @@ class TestOneCopyAtATime:
             assert standby.result() == (0, "started\n")
 
     def test_the_command_of_a_paused_wrapper_is_stopped_before_its_lease_ends(self, copies, redis):
-        active, standby = copies.active_and_standby(redis.at(ttl=TTL))
+        active = copies.active(redis.url)
         active.process.send_signal(signal.SIGSTOP)
-        assert standby.result() == (0, "started\n")
+        copies.assert_stopped_within_lease(redis)
         active.process.send_signal(signal.SIGCONT)
         assert active.process.wait(SOON) == 76
 
     def test_a_command_that_is_cut_off_is_stopped_even_if_its_guard_was_paused(self, copies, redis):
-        address = redis.at(ttl=TTL, timeout=3)
         with LossyProxy(redis.port) as proxy:
-            proxied = address.replace(f":{redis.port}", f":{proxy.port}")
-            active, standby = copies.active_and_standby(proxied, address)
+            active = copies.active(redis.url.replace(f":{redis.port}", f":{proxy.port}"))
             os.kill(copies.guard, signal.SIGSTOP)
             proxy.cut()
-            assert standby.result() == (0, "started\n")
+            copies.assert_stopped_within_lease(redis)
             active.wait_until_it_says("could not be renewed in time")
         assert active.process.wait(SOON) == 76
 
@@ -250,13 +264,6 @@ class TestPassingThrough:
 )
 def test_a_mistake_fails_at_once(arguments: str, code: int, message: str) -> None:
     environment = {name: value for name, value in os.environ.items() if name != "LAILA_LOCKS"}
-    done = subprocess.run(
-        [*LAILA_LOCK[:-1], *arguments.split()],
-        env=environment,
-        capture_output=True,
-        text=True,
-        timeout=SOON,
-        check=False,
-    )
+    done = forked.run([*LAILA_LOCK[:-1], *arguments.split()], env=environment, text=True, timeout=SOON)
     assert done.returncode == code
     assert message in done.stderr

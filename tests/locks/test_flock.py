@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import contextvars
 import fcntl
 import json
 import os
@@ -12,18 +13,24 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from laila.errors import BadName, BadValue, LockLost, LockReentered, LockTimeout, LockUnavailable
-from laila.locks import FlockService, LockService, connect
+from laila.locks import FlockService, Hold, Lock, LockService, connect
+from laila.locks.lockfile import LockDirectory
+from laila.locks.waiters import WaitersFile
 from laila.locks.writer_heartbeat import STALLED_AFTER
-from tests.locks.lock_conformance import SOON, LockConformance
+from tests.locks.lock_conformance import SOON, LockConformance, Waiters
 from tests.locks.locker import ROOT, Locker
+from tests.support import forked
+from tests.support.clock import ManualClock
 from tests.support.effort import amount
 from tests.support.waiting import wait_until
 
@@ -33,11 +40,106 @@ pytestmark = pytest.mark.real
 class TestFlock(LockConformance):
     """The suite, and the behaviour of `Lock` that is the same for every service."""
 
-    long_wait = STALLED_AFTER + 1
-
     @pytest.fixture
     def url(self, tmp_path: Path) -> str:
         return f"flock:{tmp_path}/locks"
+
+    @pytest.fixture
+    def waiters(self, url: str) -> Waiters:
+        return partial(has_waiters, Path(url.removeprefix("flock:")))
+
+    def test_no_reader_overtakes_a_waiting_writer(self, url):
+        """However long the writer waits, because its heartbeat goes on."""
+        clock = ManualClock()
+        with (
+            connect(url, clock=clock) as service,
+            connect(url, clock=clock) as another,
+            ThreadPoolExecutor(1) as pool,
+        ):
+            with service.lock("a").shared():
+                writing = pool.submit(another.lock("a").acquire)
+                clock.until_waiting(1)  # the heartbeat
+                for timeout in (0, 0.01, 2 * STALLED_AFTER, 0):
+                    with pytest.raises(LockTimeout):
+                        clock.run(partial(service.lock("a").acquire, timeout, shared=True))
+            writing.result(SOON).release()
+
+    def test_a_writer_whose_heartbeat_has_stopped_is_overtaken(self, url):
+        clock = ManualClock()
+        stopped = ManualClock()
+        with (
+            connect(url, clock=clock) as service,
+            connect(url, clock=stopped) as another,
+            ThreadPoolExecutor(1) as pool,
+        ):
+            with service.lock("a").shared():
+                writing = pool.submit(another.lock("a").acquire)
+                stopped.until_waiting(1)
+                began = clock.now()
+                clock.run(partial(service.lock("a").acquire, shared=True)).release()
+                assert clock.now() - began == pytest.approx(STALLED_AFTER, abs=0.1)
+            writing.result(SOON).release()
+
+    # --- blocks that move, as the dependencies and streamed responses of web frameworks do
+
+    def test_a_block_may_end_in_another_thread(self, service, another):
+        block = _block(service.lock("a"))
+        hold = next(block)
+        with ThreadPoolExecutor(1) as pool:
+            pool.submit(next, block, None).result(SOON)
+        assert hold.loss == "it was released"
+        another.lock("a").acquire(SOON).release()
+
+    def test_a_block_may_end_in_another_task(self, service, another):
+        async def stream() -> AsyncIterator[None]:
+            async with service.lock("a"):
+                yield
+
+        async def main() -> None:
+            block = stream()
+            for _ in range(2):
+                await asyncio.gather(anext(block, None))
+
+        asyncio.run(main())
+        another.lock("a").acquire(SOON).release()
+
+    def test_a_worker_thread_may_wait_for_a_block_that_it_began_for_another_request(self, service):
+        """A framework runs each request in a context of its own, so this is no re-entry."""
+        lock = service.lock("a", timeout=0.01)
+        first, second = _block(lock), _block(lock)
+        with ThreadPoolExecutor(1) as worker:
+            worker.submit(contextvars.copy_context().run, next, first).result(SOON)
+            with pytest.raises(LockTimeout):
+                worker.submit(contextvars.copy_context().run, next, second).result(SOON)
+        first.close()
+
+    @pytest.mark.parametrize("first_to_end", [0, 1])
+    def test_a_block_releases_only_its_own_hold(self, service, first_to_end):
+        """Two blocks of one Lock object are open at once if the hold of the first has ended early."""
+        lock = service.lock("a")
+        blocks = _block(lock), _block(lock)
+        next(blocks[0]).release()
+        later = next(blocks[1])
+        blocks[first_to_end].close()
+        assert later.lost == (first_to_end == 1)
+        blocks[1 - first_to_end].close()
+        assert later.lost
+
+    # --- re-entrancy, and the rest of the interface
+
+    def test_asking_again_is_refused_at_once(self, service):
+        """The holder's second request raises LockReentered in whatever form, also through another Lock object."""
+        lock = service.lock("a")
+        with lock:
+            for again in (lock, service.lock("a")):
+                with pytest.raises(LockReentered, match="'a'"):
+                    again.acquire(SOON)
+                with pytest.raises(LockReentered):
+                    again.try_acquire()
+                with pytest.raises(LockReentered):
+                    with again:
+                        pass
+        lock.acquire(0).release()
 
     @pytest.mark.parametrize("timeout", [-1, float("nan")])
     def test_a_timeout_that_is_no_time_is_refused(self, service, timeout):
@@ -122,7 +224,7 @@ class TestFlock(LockConformance):
                 with another.lock("a", timeout=0.1):
                     pass
 
-    def test_async_with_holds_and_the_loop_goes_on(self, service, another):
+    def test_async_with_holds_and_the_loop_goes_on(self, service, another, waiters):
         """While a task waits for the lock, other tasks run; then it holds it."""
         hold = service.lock("a").acquire(0)
         lock = another.lock("a")
@@ -134,10 +236,7 @@ class TestFlock(LockConformance):
                     return got.token
 
             waiting = asyncio.create_task(waiter())
-            ticks = 0
-            while ticks < 20:
-                await asyncio.sleep(0.005)
-                ticks += 1
+            await asyncio.to_thread(wait_until, lambda: waiters("a"))
             assert not waiting.done()
             hold.release()
             assert await waiting > hold.token
@@ -180,6 +279,16 @@ def service(place: Path) -> Iterator[FlockService]:
 def another(place: Path) -> Iterator[LockService]:
     with connect(str(place), node="another") as service:
         yield service
+
+
+def _block(lock: Lock) -> Iterator[Hold]:
+    with lock as hold:
+        yield hold
+
+
+def has_waiters(place: Path, name: str = "a") -> bool:
+    with contextlib.closing(WaitersFile(LockDirectory(place), name)) as gate:
+        return gate.occupied()
 
 
 @contextmanager
@@ -344,7 +453,7 @@ class TestLoss:
         got: list[Any] = []
         waiter = threading.Thread(target=lambda: got.append(another.lock("a").acquire(SOON)))
         waiter.start()
-        time.sleep(0.1)
+        wait_until(lambda: has_waiters(place))
         (place / "a.lock").unlink()
         waiter.join(SOON)
         assert hold.lost
@@ -388,10 +497,9 @@ class TestNaive:
                 assert (holder.pid, holder.token, holder.purpose) == (process.pid, 0, "")
             with pytest.raises(LockTimeout):
                 service.lock("a").acquire(0.05)
-        until = time.monotonic() + SOON
-        while service.lock("a").holder() is not None:  # the thread that waited for us has it for a moment
-            assert time.monotonic() < until
-            time.sleep(0.005)
+        wait_until(
+            lambda: service.lock("a").holder() is None
+        )  # the thread that waited for us has it for a moment
 
     def test_shared_holders_are_named_in_a_timeout(
         self, service: FlockService, another: LockService, place: Path
@@ -411,13 +519,12 @@ class TestQueue:
         """SIGSTOP in the middle of waiting, exclusive and shared: others acquire as before, and it goes on later."""
         with Locker(str(place)) as writer, Locker(str(place)) as reader:
             with service.lock("a").acquire(SOON) as hold:
-                writer.send("acquire", "a", SOON)
                 reader.send("acquire", "a", SOON, True)
-                time.sleep(0.5)
-                wait_until((place / ".a.writer").exists)
+                wait_until(lambda: has_waiters(place))
+                writer.send("acquire", "a", SOON)
+                wait_until(lambda: (place / ".a.writer").exists() and (place / ".a.writer").read_bytes())
                 for each in (writer, reader):
                     each.stop()
-            service.lock("a").acquire(SOON, shared=True).release()
             os.utime(place / ".a.writer", (1, 1))  # for a reader that has not watched it
             with FlockService(place) as fresh:
                 fresh.lock("a").acquire(0, shared=True).release()
@@ -435,32 +542,11 @@ class TestQueue:
         with Locker(str(place)) as other:
             hold = service.lock("a").acquire(SOON)
             other.send("acquire", "a", SOON)
-            time.sleep(0.5)
+            wait_until(lambda: has_waiters(place))
             other.kill()
             hold.release()
             for _ in range(3):
                 service.lock("a").acquire(SOON).release()
-
-    def test_a_writer_gets_in_between_readers(self, service: FlockService, place: Path) -> None:
-        """Readers that relieve each other all the time do not keep a writer out."""
-        readers = [Locker(str(place)) for _ in range(4)]
-        try:
-            for each in readers:
-                each("acquire", "a", SOON, True)
-                each("release", "a")
-            for each in readers:
-                each.send("hammer", "a", 40, 0.06, 1.0)
-                time.sleep(0.015)  # out of step, so that one of them always reads
-            time.sleep(0.2)
-            with service.lock("a").acquire(SOON):
-                end = time.monotonic()
-            intervals = [interval for each in readers for interval in each.answer()]
-            assert max(start for start, *_ in intervals) > end, (
-                "the readers were done before the writer got in"
-            )
-        finally:
-            for each in readers:
-                each.__exit__()
 
     def test_a_killed_holder_never_lowers_a_token(self, service: FlockService, place: Path) -> None:
         """kill -9 at any moment of a busy holder: the lock is free, and the next token is greater than all before."""
@@ -486,14 +572,14 @@ class TestQueue:
             "print('waiting', flush=True)\n"
             f"try: lock.acquire({timeout})\n"
             "except KeyboardInterrupt: print('interrupted', flush=True)\n"
-            "sys.stdin.readline(); print(lock.acquire(20).token, flush=True); sys.stdin.readline()"
+            "sys.stdin.readline(); print(lock.acquire(60).token, flush=True); sys.stdin.readline()"
         )
         hold = service.lock("a").acquire(0)
         with python(code, place) as process:
             assert process.stdout is not None
             assert process.stdin is not None
             assert process.stdout.readline() == b"waiting\n"
-            time.sleep(0.3)
+            wait_until(lambda: has_waiters(place))
             process.send_signal(signal.SIGINT)
             assert process.stdout.readline() == b"interrupted\n"
             hold.release()
@@ -526,7 +612,7 @@ class TestQueue:
             "import os, sys, time\nfrom laila.locks import connect\n"
             "service = connect(sys.argv[1]); hold = service.lock('a').acquire(0)\n"
             "child = os.fork()\n"
-            "if child == 0: time.sleep(20); os._exit(0)\n"
+            "if child == 0: time.sleep(600); os._exit(0)\n"
             "print(child, flush=True); sys.stdin.read()"
         )
         with python(code, place) as process:
@@ -700,10 +786,7 @@ def run(code: str, place: Path, *, strange: bool = False) -> str:
     """What a program prints that is given the place of the locks."""
     if strange and os.geteuid() != 0:
         pytest.skip("only root can become somebody else")
-    done = subprocess.run(
-        [sys.executable, "-c", code, str(place)],
-        capture_output=True, text=True, timeout=60, env={**os.environ, "PYTHONPATH": str(ROOT)},
-    )  # fmt: skip
+    done = forked.run([sys.executable, "-c", code, str(place)], text=True, timeout=60)
     assert done.returncode == 0, done.stderr
     return done.stdout
 

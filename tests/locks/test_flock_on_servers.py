@@ -5,9 +5,9 @@ from __future__ import annotations
 import errno
 import fcntl
 import os
-import threading
 from collections.abc import Iterator
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -17,17 +17,24 @@ from laila.errors import LockTimeout, LockUnavailable
 from laila.locks import FlockService, flock, lockfile
 from laila.locks.lockfile import LockFile
 from laila.system.files.mounts import mount_of
-from tests.support.waiting import wait_until
+from tests.support.clock import ManualClock
 
 REAL = fcntl.flock
 
 
 @pytest.fixture
-def service(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[FlockService]:
+def clock() -> Iterator[ManualClock]:
+    clock = ManualClock()
+    yield clock
+    clock.advance(flock.PROBE_INTERVAL)  # the probe of a released hold ends when it wakes
+
+
+@pytest.fixture
+def service(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, clock: ManualClock) -> Iterator[FlockService]:
     mount = replace(mount_of(tmp_path), fstype="nfs4")
     monkeypatch.setattr(lockfile, "mount_of", lambda path: mount)
     monkeypatch.setattr(lockfile, "fstype_by_device", {})
-    with FlockService(tmp_path) as opened:
+    with FlockService(tmp_path, clock=clock) as opened:
         yield opened
 
 
@@ -63,43 +70,40 @@ def test_idle_files_that_have_become_stale_are_opened_again(
 
 
 def test_a_silent_server_does_not_outlast_the_timeout_and_its_late_grant_is_released(
-    service: FlockService, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    service: FlockService, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, clock: ManualClock
 ) -> None:
-    answering, granted, requests = threading.Event(), threading.Event(), []
+    answering = clock.event()
+    requests = []
 
     def silent(descriptor: int, operation: Any) -> None:
         requests.append(operation)
-        assert answering.wait(60)
+        answering.wait()
         REAL(descriptor, operation)
-        granted.set()
 
-    monkeypatch.setattr(flock, "RESPONSE_TIME", 0.05)
-    monkeypatch.setattr(flock, "SINGLE_ATTEMPT_TIME", 0.05)
     monkeypatch.setattr(fcntl, "flock", silent)
     lock = service.lock("job")
     for _ in range(3):
         with pytest.raises(LockTimeout, match="does not respond.*grace period"):
-            lock.acquire(0.01)
+            clock.run(partial(lock.acquire, 10), limit=10 + flock.RESPONSE_TIME)
     for call in (lock.try_acquire, lock.holder):
         with pytest.raises(LockUnavailable, match="does not respond"):
-            call()
-    assert len(requests) <= 1, "retries must not pile up threads"
+            clock.run(call, limit=flock.SINGLE_ATTEMPT_TIME)
+    assert len(requests) == 1, "retries must not pile up threads"
     answering.set()
-    assert granted.wait(60)
-    monkeypatch.setattr(flock, "SINGLE_ATTEMPT_TIME", 60)
-    wait_until(lambda: (tmp_path / "job.lock").stat().st_size, "the late grant")
-    with FlockService(tmp_path) as other, other.lock("job", timeout=30):
-        pass
+    clock.advance(0)
+    assert (tmp_path / "job.lock").stat().st_size, "the lock was granted"
+    with FlockService(tmp_path, clock=clock) as other:
+        other.lock("job").acquire(0)
 
 
 def test_wait_lost_does_not_wait_for_a_silent_server(
-    service: FlockService, monkeypatch: pytest.MonkeyPatch
+    service: FlockService, monkeypatch: pytest.MonkeyPatch, clock: ManualClock
 ) -> None:
-    answering = threading.Event()
-    monkeypatch.setattr(flock, "VOLUME_TTL", 0.2)
+    answering = clock.event()
     with service.lock("job") as hold:
-        monkeypatch.setattr(lockfile, "drop_cached", lambda descriptor: answering.wait(60))
-        assert hold.wait_lost(30)
+        assert not clock.run(partial(hold.wait_lost, 2 * service.ttl))
+        monkeypatch.setattr(lockfile, "drop_cached", lambda descriptor: answering.wait())
+        assert clock.run(hold.wait_lost, limit=service.ttl)
         answering.set()
         assert not hold.lost
 

@@ -21,7 +21,7 @@ import yaml
 from hypothesis import given
 from hypothesis import strategies as st
 
-from laila.errors import BadConfig, LockLost, LockRefused, LockTimeout, LockUnavailable
+from laila.errors import BadConfig, LockRefused, LockTimeout, LockUnavailable
 from laila.locks import connect
 from laila.locks.kubernetes_gateway import VERBS, KubernetesAddress
 from laila.locks.kubernetes_queue import (
@@ -35,11 +35,11 @@ from laila.locks.kubernetes_queue import (
 from laila.locks.lease_cache import LeaseCache
 from laila.selfcheck.clients.base import RequestRefused
 from tests.locks.kube_servers import NOBODY, ApiServer, Cluster, LeaseApi, server_class
-from tests.locks.lock_conformance import SOON
+from tests.locks.lock_conformance import LONG_TTL, SOON, ExpiringLeases
 from tests.locks.locker import Locker
-from tests.locks.served import TTL, LeasedLock
+from tests.locks.served import ServedLock
 from tests.locks.servers import PASSWORD, running, started
-from tests.support.clock import ManualClock
+from tests.support.clock import ManualClock, SuspendableClock
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.real
@@ -63,11 +63,10 @@ def api() -> Iterator[Any]:
     yield from running(LeaseApi)
 
 
-class TestKubernetesLock(LeasedLock):
+class TestKubernetesLock(ExpiringLeases, ServedLock):
     server_class = server_class()
     client = "kubernetes"
     extra = "kubernetes"
-    expired_after = TTL
 
     @pytest.fixture
     def own(self, request: pytest.FixtureRequest) -> Iterator[Any]:
@@ -92,8 +91,8 @@ class TestKubernetesLock(LeasedLock):
         full = service.settings.prefix + lock
         return next(each for each in server.leases() if each["metadata"]["annotations"]["laila/lock"] == full)
 
-    def waiters(self, server: Any, service: Any) -> int:
-        return len(state_of(self.lease(server, "a", service), f"{service.settings.prefix}a").queue) - 1
+    def count_waiters(self, server: Any, service: Any, name: str) -> int:
+        return len(state_of(self.lease(server, name, service), service.settings.prefix + name).queue) - 1
 
     # --- what the others have in an address is in the kubeconfig here
 
@@ -110,13 +109,13 @@ class TestKubernetesLock(LeasedLock):
 
     def test_the_object_says_it_to_people(self, own):
         """One Lease with the plain name beside it; the standard fields say who holds it, and how often it was taken."""
-        with connect(own.at(ttl=3), node="n1") as service:
+        with connect(own.at(ttl=300), node="n1") as service:
             for turn in range(1, 4):
                 with service.lock("Ключ nightly.report").acquire(0, purpose="testing") as hold:
                     [lease] = own.leases()
                     spec = lease["spec"]
                     assert spec["holderIdentity"].startswith(f"n1_{os.uname().nodename}_{os.getpid()}_")
-                    assert (spec["leaseDurationSeconds"], spec["leaseTransitions"]) == (3, turn)
+                    assert (spec["leaseDurationSeconds"], spec["leaseTransitions"]) == (300, turn)
                     assert version_of(lease) > hold.token
             assert lease["metadata"]["annotations"]["laila/lock"] == "laila/locks/Ключ nightly.report"
             assert re.fullmatch(r"laila-[a-z0-9-]*nightly-report-[a-z2-7]{24}", lease["metadata"]["name"])
@@ -142,31 +141,33 @@ class TestKubernetesLock(LeasedLock):
     @pytest.mark.parametrize("shared", [False, True])
     def test_a_lease_that_was_deleted_is_lost(self, own, shared):
         """The next one gets a greater token though the object began anew, and the first one learns it."""
-        with connect(own.at(ttl=60)) as service, connect(own.at(ttl=60)) as another:
+        with connect(own.at(ttl=LONG_TTL)) as service, connect(own.at(ttl=LONG_TTL)) as another:
             for _ in range(3):
                 service.lock("a").acquire(0).release()
             hold = service.lock("a").acquire(0, shared=shared)
             own.ask("DELETE", f"{own.path}/{self.lease(own, 'a', service)['metadata']['name']}")
             with another.lock("a").acquire(0) as later:
                 assert later.token > hold.token
-                with pytest.raises(LockLost, match="deleted"):
-                    hold.check()
+                assert "deleted" in wait_until(
+                    lambda: hold.loss
+                )  # each query waits only a second for the server
                 hold.release()
                 assert not later.lost
                 assert self.lease(own, "a", service)["spec"]["leaseTransitions"] == 1
 
     def test_the_renewer_notices_a_deletion(self, own):
         """Also when nobody asks: the next renewal finds nothing to renew, and makes nothing anew."""
-        with connect(own.at(ttl=1)) as service:
+        clock = ManualClock()
+        with connect(own.at(ttl=LONG_TTL), clock=clock) as service:
             hold = service.lock("a").acquire(0)
             own.ask("DELETE", f"{own.path}/{self.lease(own, 'a', service)['metadata']['name']}")
-            wait_until(lambda: bool(hold.lease.loss))
-            assert "deleted" in hold.loss
+            clock.advance(LONG_TTL / 2)
+            assert "deleted" in hold.lease.loss
             assert own.leases() == []
 
     def test_a_stale_holder_does_not_recreate_a_deleted_lease(self, own):
         """The server would let it, with its old token, if its request had no uid."""
-        with connect(own.at(ttl=600)) as service, connect(own.at(ttl=600)) as another:
+        with connect(own.at(ttl=LONG_TTL)) as service, connect(own.at(ttl=LONG_TTL)) as another:
             first = service.lock("a").acquire(0)
             stale = self.lease(own, "a", service)
             path = f"{own.path}/{stale['metadata']['name']}"
@@ -186,8 +187,8 @@ class TestKubernetesLock(LeasedLock):
     def test_who_waits_survives_a_deletion(self, own):
         """It arrives anew in the new object."""
         with (
-            connect(own.at(ttl=60)) as service,
-            connect(own.at(ttl=60)) as another,
+            connect(own.at(ttl=LONG_TTL)) as service,
+            connect(own.at(ttl=LONG_TTL)) as another,
             ThreadPoolExecutor(1) as pool,
         ):
             hold = service.lock("a").acquire(0)
@@ -199,13 +200,13 @@ class TestKubernetesLock(LeasedLock):
             own.ask("DELETE", f"{own.path}/{name}")
             with waiting.result(SOON) as later:
                 assert later.token > hold.token
-                assert hold.lost
+                wait_until(lambda: hold.lost)
 
     def test_who_was_taken_out_of_the_queue_arrives_anew(self, own):
         """By an administrator, while it waits: it goes to the end, and gets nothing before."""
         with (
-            connect(own.at(ttl=60)) as service,
-            connect(own.at(ttl=60)) as another,
+            connect(own.at(ttl=LONG_TTL)) as service,
+            connect(own.at(ttl=LONG_TTL)) as another,
             ThreadPoolExecutor(1) as pool,
         ):
             hold = service.lock("a").acquire(0)
@@ -230,48 +231,47 @@ class TestKubernetesLock(LeasedLock):
 
     def test_clocks_in_the_object_mean_nothing(self, own):
         """Times that are hours off, as a holder with a wrong clock writes them, neither free a lock nor keep it."""
-        with connect(own.at(ttl=60)) as service, connect(own.at(ttl=60)) as another:
+        with connect(own.at(ttl=LONG_TTL)) as service, connect(own.at(ttl=LONG_TTL)) as another:
             hold = service.lock("a").acquire(0)
             for moment in ("1999-01-01T00:00:00.000000Z", "2999-01-01T00:00:00.000000Z"):
-                for _ in range(20):
-                    lease = self.lease(own, "a", service)
-                    lease["spec"].update(renewTime=moment, acquireTime=moment)
-                    try:
-                        own.ask("PUT", f"{own.path}/{lease['metadata']['name']}", lease)
-                        break
-                    except OSError:  # it was renewed in between
-                        continue
+                lease = self.lease(own, "a", service)
+                lease["spec"].update(renewTime=moment, acquireTime=moment)
+                own.ask("PUT", f"{own.path}/{lease['metadata']['name']}", lease)
                 assert another.lock("a").try_acquire() is None
                 assert not hold.lost
 
     @pytest.mark.parametrize("wrong", ["client", "server"])
-    def test_one_clock_that_jumps_ahead_frees_no_lock(self, api, monkeypatch, wrong):
-        with Locker(api.at(ttl=TTL * 2)) as holder, connect(api.at()) as service:
-            holder("acquire", "a", SOON)
+    def test_one_clock_that_jumps_ahead_frees_no_lock(self, api, wrong):
+        clock = SuspendableClock()
+        with connect(api.at(ttl=LONG_TTL)) as holder, connect(api.at(), clock=clock) as service:
+            hold = holder.lock("a").acquire(0)
             if wrong == "client":
-                monkeypatch.setattr(time, "time", lambda real=time.time: real() + 3600)
+                clock.suspend(3600)
             else:
                 api.behavior(clock_offset=3600)
-            assert service.lock("a").try_acquire() is None
-            assert holder("loss", "a") == ""
+            with ThreadPoolExecutor(1) as pool:
+                # A first attempt watches a holder that is overdue by the server's clock, until it renews.
+                trying = pool.submit(service.lock("a").try_acquire)
+                wait_until(lambda: trying.done() or api.behavior()["asked"].get("watch"))
+                holder.renew([hold], SOON)
+                assert trying.result(SOON) is None
+            assert not hold.lost
 
-    def test_a_lock_that_was_abandoned_long_ago_is_taken_without_watching(self, api, monkeypatch):
-        """The holder's lease of ten minutes counts from its own beat, not from a waiter's later write."""
-        with Locker(api.at(ttl=600)) as holder:
+    def test_a_lock_that_was_abandoned_long_ago_is_taken_at_the_first_try(self, api):
+        """The holder's lease counts from its own beat, not from a waiter's later write."""
+        with Locker(api.at(ttl=LONG_TTL)) as holder:
             holder("acquire", "a", SOON)
-        start = time.time
 
-        def acquire_later(seconds: int) -> None:
+        def acquire_later(seconds: float, timeout: float) -> None:
             api.behavior(clock_offset=seconds)
-            monkeypatch.setattr(time, "time", lambda: start() + seconds)
-            with connect(api.at()) as service:
-                service.lock("a").acquire(0.01)
+            clock = SuspendableClock()
+            clock.suspend(seconds)
+            with connect(api.at(), clock=clock) as service:
+                service.lock("a").acquire(timeout)
 
         with pytest.raises(LockTimeout):
-            acquire_later(400)
-        before = time.monotonic()
-        acquire_later(610)
-        assert time.monotonic() - before < SOON
+            acquire_later(LONG_TTL / 2, 0.01)
+        acquire_later(LONG_TTL, 0)  # by the server's whole seconds, its end is not certain yet
 
     def test_a_lease_of_somebody_else_is_left_alone(self, own):
         """An object with our name and not our annotation, or edited by hand: that is said, and it is not touched."""
@@ -319,7 +319,7 @@ class TestKubernetesLock(LeasedLock):
             with connect(own.at(), node="there") as another, ThreadPoolExecutor(1) as pool:
                 hold = another.lock("a").acquire(0)
                 waiting = pool.submit(service.lock("a").acquire, SOON)
-                time.sleep(0.5)
+                wait_until(lambda: self.count_waiters(own, service, "a"))
                 hold.release()
                 waiting.result(SOON).release()
 
@@ -356,11 +356,11 @@ class TestKubernetesLock(LeasedLock):
 
     def test_a_busy_server_is_asked_again(self, api):
         """429 is not an error while there is time."""
-        with connect(api.at(timeout=10)) as service:
-            api.behavior(busy=3)
+        with connect(api.at(timeout=SOON)) as service:
+            api.behavior(busy=1)
             service.lock("a").acquire(SOON).release()
-        with connect(api.at(timeout=0.5)) as service:
-            api.behavior(busy=1000)
+            api.behavior(busy=1000, retry_after=59)
+        with connect(api.at(timeout=SOON / 2)) as service:
             with pytest.raises(LockUnavailable, match="too many requests"):
                 service.lock("a").acquire(SOON)
             api.behavior(busy=0)
@@ -373,36 +373,33 @@ class TestKubernetesLock(LeasedLock):
             service.lock("b").acquire(0).release()
             api.behavior(**trouble)
             waiting = pool.submit(another.lock("a").acquire, SOON)
-            time.sleep(0.5)
+            wait_until(lambda: api.behavior()["asked"].get("watch"))
             hold.release()
             waiting.result(SOON).release()
 
     def test_who_waits_watches(self, api):
-        """Eight waiters of a process share one watch, and ask for nothing besides their beats."""
-        with connect(api.at(ttl=600)) as service, connect(api.at(ttl=600)) as another:
-            hold = service.lock("a").acquire(0)
-            with ThreadPoolExecutor(8) as pool:
-                waiting = [pool.submit(another.lock("a").acquire, SOON) for _ in range(8)]
-                wait_until(lambda: len(state_of(api.leases()[0], "laila/locks/a").queue) == 9)
-                time.sleep(0.2)
-                api.behavior(asked={})
-                time.sleep(2)
-                asked = api.behavior()["asked"]
-                assert sum(asked.values()) <= 1
-                hold.release()
-                for each in waiting:
-                    each.add_done_callback(lambda done: done.result().release())
-                for each in waiting:
-                    each.result(SOON)
+        """Eight waiters of a process share one watch, which wakes them: on this clock, no poll ever falls due."""
+        with (
+            ThreadPoolExecutor(8) as pool,
+            connect(api.at(ttl=LONG_TTL)) as service,
+            connect(api.at(ttl=LONG_TTL, timeout=SOON), clock=ManualClock(time.time())) as another,
+        ):
+            with service.lock("a"):
+                waiting = [pool.submit(another.lock("a").acquire, SOON, shared=True) for _ in range(8)]
+                wait_until(lambda: self.count_waiters(api, service, "a") == 8)
+                wait_until(lambda: api.behavior()["asked"].get("watch"))
+            for each in waiting:
+                each.result(SOON)
+            assert api.behavior()["asked"]["watch"] == 1
 
     def test_a_watch_ends_with_its_service(self, api):
-        """No thread and no connection stays behind when a service is closed that waited a moment ago."""
+        """No thread and no connection stays behind when a service is closed during a wait."""
         before = threading.active_count()
         with connect(api.at()) as service, connect(api.at()) as another, service.lock("a").acquire(0):
-            for each in (True, False):
-                with pytest.raises(TimeoutError):
-                    another.lock("a").acquire(0.3, shared=each)
-            assert any(each.name.startswith("laila-watch") for each in threading.enumerate())
+            waiting = threading.Thread(target=_allowed, args=[another.lock("a").acquire])
+            waiting.start()
+            wait_until(lambda: api.behavior()["asked"].get("watch"))
+            another.close()
         wait_until(lambda: threading.active_count() <= before)
 
     def test_the_lab_takes_such_locks(self, own):
@@ -566,6 +563,3 @@ def _allowed(work: Callable[[], Any]) -> bool:
     except LockUnavailable:
         return False  # roles take a moment to be known
     return True
-
-
-assert TTL == 2.0  # whole seconds, as a Lease has them

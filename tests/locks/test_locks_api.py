@@ -5,10 +5,12 @@ from __future__ import annotations
 import asyncio
 import errno
 import os
+import re
 import subprocess
 import sys
 import threading
 import time
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -26,6 +28,8 @@ from laila.locks.lockfile import (
     record_template,
     unavailable,
 )
+from tests.support.clock import ManualClock
+from tests.support.waiting import wait_until
 
 SOON = 60.0
 
@@ -115,8 +119,8 @@ class TestHolder:
 
     def test_in_full(self) -> None:
         """Process, host, node, since when and what for."""
-        holder = Holder("n1", "web1", 12, time.time() - 3.2, "indexing", 7)
-        assert str(holder) == "pid 12 on web1 (node n1), since 3 s, for indexing"
+        holder = Holder("n1", "web1", 12, time.time() - 3000, "indexing", 7)
+        assert re.fullmatch(r"pid 12 on web1 \(node n1\), since 30\d\d s, for indexing", str(holder))
 
     def test_what_is_not_known_is_left_out(self) -> None:
         """No record, no process: no invented words."""
@@ -245,19 +249,22 @@ class TestWait:
 
     def test_with_an_end(self) -> None:
         """A pause ends with the wait."""
-        wait = Deadline(0.05)
-        assert 0 < wait.remaining(7.0) <= 0.05
-        assert not wait.sleep(60)
+        clock = ManualClock()
+        wait = Deadline(5, clock=clock)
+        assert wait.remaining(7.0) == 5
+        assert not clock.run(partial(wait.sleep, 60), limit=5)
         assert wait.expired
         assert wait.remaining(7.0) == 0.0
         assert Deadline(0).expired
 
     def test_given_up(self) -> None:
         """Another thread ends a pause."""
-        given_up = threading.Event()
-        wait = Deadline(None, given_up)
-        threading.Timer(0.05, given_up.set).start()
-        assert not wait.sleep(SOON)
+        clock = ManualClock()
+        given_up = clock.event()
+        wait = Deadline(None, given_up, clock)
+        sleeping = clock.submit(partial(wait.sleep, 60))
+        given_up.set()
+        assert not sleeping.result(SOON)
         assert wait.expired
         assert wait.cancelled
 
@@ -281,6 +288,11 @@ class TestInThread:
         discard: list[int] = []
         gave_up: list[bool] = []
         started, go = threading.Event(), threading.Event()
+        earlier = set(threading.enumerate())
+
+        def join_new_threads() -> None:
+            for thread in set(threading.enumerate()) - earlier:
+                thread.join(SOON)
 
         def work() -> int:
             started.set()
@@ -300,17 +312,13 @@ class TestInThread:
                 go.set()
             else:
                 go.set()
-                time.sleep(0.1)  # the result is there, while the loop, which is busy here, has not seen it
+                join_new_threads()  # the result is there, while the loop, which is busy here, has not seen it
                 task.cancel()
                 with pytest.raises(asyncio.CancelledError):
                     await task
 
         asyncio.run(main())
-        until = time.monotonic() + SOON
-        while not discard:
-            assert time.monotonic() < until
-            time.sleep(0.005)
-        time.sleep(0.05)
+        join_new_threads()
         assert discard == [7]
         assert gave_up == [True]
 
@@ -329,7 +337,4 @@ class TestInThread:
 
         asyncio.run(main())
         go.set()
-        until = time.monotonic() + SOON
-        while discard != [7]:
-            assert time.monotonic() < until
-            time.sleep(0.005)
+        wait_until(lambda: discard == [7])

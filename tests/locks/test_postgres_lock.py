@@ -16,7 +16,8 @@ from laila.locks.postgres_lock import PostgresService, lock_key
 from laila.system.servers.postgres_session import PostgresSession, PostgresSessions
 from tests.locks.lock_conformance import SOON
 from tests.locks.served import ServedLock
-from tests.locks.servers import PASSWORD, PostgresServer, running, started
+from tests.locks.servers import PASSWORD, PostgresServer, query, reload, running, started
+from tests.support.clock import ManualClock
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.xdist_group("postgres")]
@@ -60,31 +61,36 @@ class TestPostgresLock(ServedLock):
         )
         patch.setitem(service.sessions._parameters, "connect_timeout", int(SOON))
 
-    def waiters(self, server: Any, service: Any) -> int:
-        with closing(psycopg.connect(server.url, autocommit=True)) as raw:
-            return raw.execute(
-                "SELECT pid FROM pg_locks WHERE locktype = 'advisory' AND NOT granted"
-            ).rowcount
+    def count_waiters(self, server: Any, service: Any, name: str) -> int:
+        key = lock_key(service.lock(name).state) & 0xFFFFFFFF
+        return len(query(server, f"SELECT pid FROM pg_locks WHERE objid = {key} AND NOT granted"))  # noqa: S608  # a number
+
+    def test_probes_keep_a_hold_for_longer_than_its_ttl(self, url):
+        clock = ManualClock()
+        with connect(url, clock=clock) as service, service.lock("a") as hold:
+            clock.advance(3 * service.ttl)
+            assert not hold.wait_lost(0)
 
     @pytest.mark.parametrize("shared", [False, True])
-    def test_a_lock_that_is_granted_as_the_wait_times_out_is_released(
-        self, service, raw, monkeypatch, shared
-    ):
+    def test_a_lock_that_is_granted_as_the_wait_times_out_is_released(self, url, raw, monkeypatch, shared):
         """The server fails the statement although it has granted the lock, which then outlives the transaction."""
         execute = PostgresSession.execute
+        clock = ManualClock()
 
         def timing_out(session: PostgresSession, sql: str, *values: Any, **options: Any) -> Any:
             if "pg_try_advisory_lock" in sql:
                 sql = "SELECT false"
             elif "lock_timeout" in sql:
                 sql += "; DO $$ BEGIN RAISE lock_not_available; END $$"
+                clock.jump(SOON)
             return execute(session, sql, *values, **options)
 
         monkeypatch.setattr(PostgresSession, "execute", timing_out)
-        with pytest.raises(LockTimeout):
-            service.lock("a").acquire(0.5, shared=shared)
-        key = lock_key(service.lock("a").state)
-        assert raw.execute("SELECT pg_try_advisory_xact_lock(%s)", [key]).fetchone() == (True,)
+        with connect(url, clock=clock) as service:
+            with pytest.raises(LockTimeout):
+                service.lock("a").acquire(SOON, shared=shared)
+            key = lock_key(service.lock("a").state)
+            assert raw.execute("SELECT pg_try_advisory_xact_lock(%s)", [key]).fetchone() == (True,)
 
     def test_a_paused_holder_keeps_it(self, service, other):
         """A connection lives on while its process is stopped: nobody overtakes it, and it has lost nothing."""
@@ -182,9 +188,7 @@ class TestPostgresLock(ServedLock):
 
     def test_a_server_that_only_reads_is_refused(self, own):
         """Nobody can be given a token there."""
-        with closing(psycopg.connect(own.url, autocommit=True)) as raw:
-            raw.execute("ALTER SYSTEM SET default_transaction_read_only = on")
-            raw.execute("SELECT pg_reload_conf()")
+        reload(own, "default_transaction_read_only", "on")
         with connect(own.url) as service, pytest.raises(LockUnavailable, match="read-only"):
             service.lock("a").acquire(0)
 

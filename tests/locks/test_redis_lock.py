@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
@@ -15,8 +14,8 @@ import redis
 from laila.errors import BadConfig, LockRefused, LockUnavailable
 from laila.locks import connect
 from laila.locks.redis_lock import RedisService
-from tests.locks.lock_conformance import SOON
-from tests.locks.served import TTL, LeasedLock, short_leases
+from tests.locks.lock_conformance import LONG_TTL, SOON, ExpiringLeases
+from tests.locks.served import ServedLock
 from tests.locks.servers import PASSWORD, RedisServer, running, started
 from tests.support.waiting import wait_until
 
@@ -28,7 +27,7 @@ def server() -> Iterator[Any]:
     yield from running(RedisServer)
 
 
-class TestRedisLock(LeasedLock):
+class TestRedisLock(ExpiringLeases, ServedLock):
     server_class = RedisServer
     client = "redis"
     extra = "redis"
@@ -43,9 +42,9 @@ class TestRedisLock(LeasedLock):
         super().lift_timeout(service, patch)
         patch.setattr(service, "max_timeout", SOON)
 
-    def waiters(self, server: Any, service: Any) -> int:
+    def count_waiters(self, server: Any, service: Any, name: str) -> int:
         with closing(redis.Redis.from_url(server.url)) as client:
-            return int(client.zcard(f"{service.settings.prefix}{{a}}:q"))
+            return int(client.zcard(f"{service.settings.prefix}{{{name}}}:q"))
 
     def protected(self) -> tuple[Any, str, str]:
         server = started(RedisServer, PASSWORD)
@@ -54,13 +53,13 @@ class TestRedisLock(LeasedLock):
     @pytest.mark.parametrize("shared", [False, True])
     def test_a_server_that_forgot_gives_it_away_and_the_first_learns_it(self, own, shared):
         """After a restart without data: the next one has a greater token all the same, and the first one has lost."""
-        with connect(own.at(ttl=60)) as service, connect(own.at(ttl=60)) as another:
+        with connect(own.at(ttl=LONG_TTL)) as service, connect(own.at(ttl=LONG_TTL)) as another:
             hold = service.lock("a").acquire(0, shared=shared)
             own.stop()
             own.start()
             with another.lock("a").acquire(0) as later:
                 assert later.token > hold.token
-                assert hold.lost
+                wait_until(lambda: hold.lost)  # each query waits only a second for the server
                 assert "lost its data" in hold.loss
                 hold.release()
                 assert not later.lost
@@ -68,45 +67,35 @@ class TestRedisLock(LeasedLock):
     def test_only_the_token_stays_behind(self, service, another, raw):
         """Holds, waits and readers leave nothing in the server but the counter, which never expires."""
         with service.lock("a").acquire(0), ThreadPoolExecutor(2) as pool:
-            waits = [pool.submit(another.lock("a").acquire, 0.2, shared=each) for each in (True, False)]
+            waits = [pool.submit(another.lock("a").acquire, 0.05, shared=each) for each in (True, False)]
             for each in waits:
-                assert each.exception(20) is not None
+                assert each.exception(SOON) is not None
         with service.lock("a").shared():
             pass
         mine = [key for key in raw.scan_iter(f"{service.settings.prefix}*")]
         assert mine == [f"{service.settings.prefix}{{a}}:t"]
         assert raw.ttl(mine[0]) == -1
 
-    @short_leases
-    def test_who_waits_asks_seldom(self, service, another, raw):
-        """A waiter blocks at the server: a few commands in a second, and not hundreds."""
-        with service.lock("a").acquire(0), ThreadPoolExecutor(1) as pool:
-            waiting = pool.submit(another.lock("a").acquire, 1.0)
-            time.sleep(0.1)
-            before = raw.info("stats")["total_commands_processed"]
-            assert waiting.exception(20) is not None
-            # Those inside of scripts, and the two INFO of each request, count too.
-            assert raw.info("stats")["total_commands_processed"] - before < 100
+    def test_who_waits_blocks_at_the_server(self, service, another, raw):
+        """It runs no script between joining the queue and its turn."""
 
-    def test_many_readers_are_woken_by_each_other(self, server):
-        """More than one release rings for; here no lease ends in time."""
-        url = server.at(ttl=600, timeout=20, prefix="many/")
-        with connect(url) as service, connect(url) as another, ThreadPoolExecutor(70) as pool:
+        def calls(command: str) -> int:
+            return raw.info("commandstats").get(f"cmdstat_{command}", {"calls": 0})["calls"]
+
+        with ThreadPoolExecutor(1) as pool, service.lock("a"):
+            raw.config_resetstat()
+            pool.submit(another.lock("a").acquire, SOON)
+            wait_until(lambda: calls("blpop") >= 2)
+            assert calls("eval") == 1
+
+    def test_many_readers_are_woken_by_each_other(self, service, another, waiters):
+        """More than one release rings for."""
+        with ThreadPoolExecutor(70) as pool:
             with service.lock("a").acquire(0):
-                reading = [pool.submit(another.lock("a").acquire, 40, shared=True) for _ in range(70)]
-                wait_until(lambda: self.waiters(server, service) == 70)
-            for hold in [each.result(20) for each in reading]:
+                reading = [pool.submit(another.lock("a").acquire, SOON * 2, shared=True) for _ in range(70)]
+                wait_until(lambda: waiters("a") == 70)
+            for hold in [each.result(SOON) for each in reading]:
                 hold.release()
-
-    @short_leases
-    def test_a_dead_reader_among_living_ones(self, service, another, short_lived):
-        """It is gone after its lease, though the others are renewed: when they let go, nobody is in the way."""
-        short_lived("acquire", "a", 10, True)
-        living = service.lock("a").acquire(0, shared=True)
-        short_lived.kill()
-        time.sleep(TTL * 1.5)
-        living.release()
-        another.lock("a").acquire(0).release()
 
     def test_what_the_server_does_not_understand_is_no_secret(self, own):
         """Redis repeats the arguments of a command that it does not know, such as AUTH where it was renamed."""
@@ -142,7 +131,7 @@ class TestRedisLock(LeasedLock):
     def test_over_a_local_socket(self, server):
         """`unix://` is another way to the same locks; messages name the path."""
         path = server.folder / "socket"
-        with connect(server.url) as service, connect(f"unix://{path}?ttl=5") as local:
+        with connect(server.url) as service, connect(f"unix://{path}?ttl=60") as local:
             assert local.server.where == str(path)
             with service.lock("local").acquire(0):
                 assert local.lock("local").try_acquire() is None

@@ -1,4 +1,4 @@
-"""Locks on real nodes and in a real S3 server: the suites, and what failures of nodes, clocks and rows do."""
+"""Locks on real nodes and in a real S3 server: the suites, and what failures of nodes do."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ import zlib
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -20,18 +21,19 @@ from laila.errors import LockRefused, LockTimeout, LockUnavailable
 from laila.locks import LockService, connect, table_lock
 from laila.locks.lock_server import ServerSettings
 from laila.locks.table_lock import TableService
-from laila.pools import FilesystemPool, MemoryPool, SqlitePool, lock_queues
+from laila.pools import FilesystemPool, MemoryPool, S3Pool, SqlitePool, lock_queues
 from laila.pools.lock_queue import LockCall, LockQueue
 from laila.pools.table import ANY_VERSION, PoolTable
 from laila.system.authorities import credential
 from laila.system.keyring import Role
 from laila.system.secret import new_secret
-from tests.locks.lock_conformance import SOON, LockConformance
-from tests.locks.locker import Locker
-from tests.locks.served import LONG_TTL, TTL, LeasedLock
+from laila.tables.opening import open_table
+from tests.locks.lock_conformance import LONG_TTL, SOON, ExpiringLeases, LockConformance, Waiters
+from tests.locks.served import ServedLock
 from tests.locks.servers import Server, running
 from tests.peering.support import SECRET as NODES_SECRET
 from tests.pools.seaweedfs import shared_seaweed
+from tests.support.clock import SuspendableClock
 from tests.support.ports import free_port
 from tests.support.running_nodes import Nodes, Running
 from tests.support.running_nodes import laila as command
@@ -74,6 +76,11 @@ def start_replicas(nodes: Nodes) -> list[Running]:
     return [node.ready() for node in members]
 
 
+def count_waiters(service: Any, name: str) -> int:
+    (row,) = service.table.get([service.key_of(service.lock(name))])
+    return len(msgspec.msgpack.decode(row.value, type=LockQueue).requests) - 1
+
+
 class NodeServer(Server):
     """One node with a pool on its disk."""
 
@@ -102,7 +109,7 @@ def server() -> Iterator[Any]:
 
 
 @pytest.mark.real
-class TestOnOneNode(LeasedLock):
+class TestOnOneNode(ExpiringLeases, ServedLock):
     server_class = NodeServer
     test_passwords_are_never_shown = None  # the address has no password
     test_a_missing_client_is_named_with_its_extra = None
@@ -112,14 +119,13 @@ class TestOnOneNode(LeasedLock):
         with laila.Policy() as own, laila.using(own), connect(url, **options) as service:
             yield service
 
-    def waiters(self, server: Any, service: Any) -> int:
-        (row,) = service.table.get([service.key_of(service.lock("a"))])
-        return len(msgspec.msgpack.decode(row.value, type=LockQueue).requests) - 1
+    def count_waiters(self, server: Any, service: Any, name: str) -> int:
+        return count_waiters(service, name)
 
     def test_a_server_that_is_not_there_is_named(self):
         with closing(NodeServer()) as absent, connect(absent.url, timeout=0.2) as service:
             with pytest.raises(LockUnavailable, match=f"{absent.url} cannot lock now"):
-                service.lock("a").acquire()
+                service.lock("a").acquire(0)
 
     def test_a_reader_may_see_the_holder_but_not_lock(self, service, url):
         with service.lock("a"), self.connect_apart(url, secret=credential(SECRET, Role.READ)) as reader:
@@ -135,27 +141,20 @@ class TestOnOneNode(LeasedLock):
 class OnTable(LockConformance):
     """Subclasses give the fixture `address`."""
 
-    freed_within = TTL * 5
-    expired_after = TTL + 1
+    @pytest.fixture
+    def url(self, address: str, request: pytest.FixtureRequest) -> str:
+        options = f"timeout={SOON}&ttl={LONG_TTL}&prefix={abs(hash(request.node.name))}/"
+        return f"{address}{'&' if '?' in address else '?'}{options}"
 
     @pytest.fixture
-    def options(self, address: str, request: pytest.FixtureRequest) -> str:
-        return (
-            f"{address}{'&' if '?' in address else '?'}timeout={SOON}&prefix={abs(hash(request.node.name))}/"
-        )
-
-    @pytest.fixture
-    def url(self, options: str) -> str:
-        return f"{options}&ttl={LONG_TTL}"
-
-    @pytest.fixture
-    def short_lived(self, options: str) -> Iterator[Locker]:
-        with Locker(f"{options}&ttl={TTL}") as locker:
-            yield locker
+    def waiters(self, service: LockService) -> Waiters:
+        return partial(count_waiters, service)
 
 
 class OnSeveralNodes(OnTable):
     """Subclasses give the fixture `members`. Each service of a test knows other nodes, as behind a load balancer."""
+
+    test_only_living_processes_keep_their_locks = None  # TestOnOneNode waits for the leases of nodes
 
     @pytest.fixture
     def address(self, members: list[Running]) -> str:
@@ -196,28 +195,28 @@ class TestOnReplicas(OnSeveralNodes):
     def test_a_hold_and_a_waiter_survive_the_pause_death_and_restart_of_a_node(self, url, members):
         """The node that the clients use is hit each time, and in one of the three turns the leader is."""
 
-        def await_renewal() -> None:
-            """A lease that has more left than this was renewed after the fault."""
-            began = time.monotonic()
-            wait_until(lambda: hold.remaining > 0.9 * service.ttl - (time.monotonic() - began) or hold.lost)
-            assert not hold.lost
+        def renew() -> None:
+            clock.suspend(LONG_TTL / 2)
+            service.renew([hold], SOON)
+            assert hold.remaining > LONG_TTL / 2
 
-        url = url.replace(f"ttl={LONG_TTL}", "ttl=10")
-        with connect(url) as service, connect(url) as standby, ThreadPoolExecutor(1) as thread:
+        clock = SuspendableClock()
+        with connect(url, clock=clock) as service, connect(url) as standby, ThreadPoolExecutor(1) as thread:
             hold = service.lock("a").acquire(SOON)
             waiting = thread.submit(standby.lock("a").acquire, SOON * 3)
+            wait_until(lambda: count_waiters(service, "a"))
             ordered = sorted(members, key=lambda node: node.address)
             start = zlib.crc32(hold.call.key.encode()) % len(ordered)
             first, second, third = ordered[start:] + ordered[:start]
             first.signal(signal.SIGSTOP)
             try:
-                await_renewal()
+                renew()
             finally:
                 first.signal(signal.SIGCONT)
             first.ready()
             for node, stop in ((second, second.kill), (third, third.stop)):
                 stop()
-                await_renewal()
+                renew()
                 node.start().ready()
             assert not waiting.done()
             hold.release()
@@ -238,12 +237,27 @@ class TestOnStatelessNodes(OnSeveralNodes):
 
 @pytest.mark.real
 @pytest.mark.xdist_group("seaweedfs")
-class TestInS3(OnTable):
-    expired_after = TTL + 2.5  # its clock shows whole seconds, both to the holder and to its successor
-
+class TestInS3(ExpiringLeases, OnTable):
     @pytest.fixture
     def address(self) -> str:
         return shared_seaweed().url
+
+    @pytest.fixture(scope="class")
+    @classmethod
+    def pools(cls) -> Iterator[tuple[S3Pool, S3Pool]]:
+        """Each new pool probes the server, which takes longer than most of these tests."""
+        with S3Pool(shared_seaweed().url) as one, S3Pool(shared_seaweed().url) as other:
+            yield one, other
+
+    @pytest.fixture
+    def service(self, url: str, pools: tuple[S3Pool, S3Pool]) -> Iterator[LockService]:
+        with TableService(open_table(pools[0]), ServerSettings.parse(url, {})[0], "here") as service:
+            yield service
+
+    @pytest.fixture
+    def another(self, url: str, pools: tuple[S3Pool, S3Pool]) -> Iterator[LockService]:
+        with TableService(open_table(pools[1]), ServerSettings.parse(url, {})[0], "another") as service:
+            yield service
 
 
 def on_table(table: Any, ttl: float) -> TableService:
@@ -293,7 +307,7 @@ def test_nodes_whose_pools_differ_are_refused(tmp_path: Path, monkeypatch: pytes
     monkeypatch.setattr(table_lock, "COMPARISON_TIMEOUT", SOON)
     with serving(FilesystemPool(tmp_path / "one"), FilesystemPool(tmp_path / "two")) as (address, _):
         with (
-            connect(address, secret=NODES_SECRET, ttl=600) as service,
+            connect(address, secret=NODES_SECRET, ttl=LONG_TTL) as service,
             pytest.raises(LockRefused, match="not the same"),
         ):
             service.lock("a").acquire(0)
@@ -317,7 +331,7 @@ def test_a_call_goes_to_the_next_node_if_the_first_answers_only_pings(
     with serving(*pools) as (address, _), connect(address, secret=NODES_SECRET, timeout=SOON) as service:
         monkeypatch.setattr(PoolTable, "put", hang_in_first_table)
         try:
-            service.lock("a").acquire(SOON).release()
+            service.lock("a").acquire(0).release()
         finally:
             disk_works.set()
 
@@ -332,13 +346,14 @@ def test_a_pool_in_memory_is_refused_even_while_the_other_nodes_are_down() -> No
             service.lock("a").acquire(0)
 
 
-def test_a_service_goes_on_in_a_new_table_at_the_same_node(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_service_goes_on_in_a_new_table_at_the_same_node() -> None:
     """As after a restore. The hold is lost, and the tokens go on rising."""
-    monkeypatch.setattr(lock_queues, "CLOCK_AGE", 0.0)
     pool = MemoryPool()
+    clock = pool.backend.clock = SuspendableClock()
     with serving(pool) as (address, _), connect(address, secret=NODES_SECRET, timeout=SOON) as service:
         with service.lock("a") as old:
             pool.backend.clear()
+            clock.suspend(lock_queues.CLOCK_AGE)  # so that the node reads the table's id again
             wait_until(lambda: old.lost)
         assert service.lock("a").acquire(SOON).token > old.token
 
@@ -350,7 +365,10 @@ def test_locks_are_no_entries(tmp_path: Path) -> None:
         server.start()
         secret = {"LAILA_SECRET_FILE": str(server.folder / "secret")}
         backup = str(tmp_path / "backup")
-        with connect(server.at(ttl=600, timeout=SOON)) as service, SqlitePool(server.folder / "pool") as pool:
+        with (
+            connect(server.at(ttl=LONG_TTL, timeout=SOON)) as service,
+            SqlitePool(server.folder / "pool") as pool,
+        ):
             with service.lock("old"):
                 done = command("backup", "create", backup, "--store", server.url, env=secret)
                 assert done.returncode == 0, done.stderr

@@ -32,6 +32,23 @@ _THREAD_POLL = 0.002
 """Real seconds between looks at a thread that may have ended, which nothing announces."""
 
 
+class SuspendableClock(Clock):
+    """The system's clock, for the client of a real server. `suspend` ends a lease without a wait."""
+
+    def __init__(self) -> None:
+        self._suspended = 0.0
+
+    def suspend(self, seconds: float) -> None:
+        """Let `seconds` pass at once, as they do for a machine that sleeps. Only `now` does not count them."""
+        self._suspended += seconds
+
+    def wall(self) -> float:
+        return super().wall() + self._suspended
+
+    def boot(self) -> float:
+        return super().boot() + self._suspended
+
+
 @dataclass(eq=False)
 class _Waiter:
     due: float

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 import laila
-from laila.errors import AccessDenied, BadConfig, BadValue, Busy, StorageError, UnknownPool
+from laila.errors import AccessDenied, BadConfig, BadValue, Busy, StorageError, UnknownPool, Unreachable
 from laila.locks import LockService, table_lock
 from laila.peering.peer import Peer
 from laila.peering.verbs.long_poll import LongPolls
@@ -25,15 +25,16 @@ from laila.system.files.extents import THRESHOLD
 from laila.system.jitter import jitter
 from laila.system.keyring import Keyring, Role
 from laila.system.spool import Spool
-from laila.tables import retrying_table
 from laila.tables.opening import open_pool, open_table
+from laila.tables.retrying_table import MAX_OUTAGE
 from tests.peering.support import SECRET
 from tests.peering.support import node as listening_node
+from tests.support.clock import ManualClock
 from tests.support.waiting import wait_until
 from tests.tables.storages import POSTGRES, REDIS, S3, opened_storage, serving
 
 
-def test_calls_go_on_while_any_node_is_left(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_calls_go_on_while_any_node_is_left(tmp_path: Path) -> None:
     pools = [SqlitePool(tmp_path / "pool") for _ in range(3)]
     with serving(*pools) as (address, nodes), open_table(address, SECRET) as table:
         version = None
@@ -41,9 +42,30 @@ def test_calls_go_on_while_any_node_is_left(tmp_path: Path, monkeypatch: pytest.
             version = table.put("tasks/a", version)
             assert version
             node.close()
-        monkeypatch.setattr(retrying_table, "MAX_OUTAGE", 0.0)
+        clock = ManualClock()
         with pytest.raises(laila.errors.LinkError):
-            table.get(["tasks/a"])
+            clock.run(partial(open_table, address, SECRET, clock=clock))
+
+
+def test_calls_are_repeated_until_an_outage_has_lasted_too_long(monkeypatch: pytest.MonkeyPatch) -> None:
+    """From then on each call is tried once, until one succeeds."""
+
+    def fail(*arguments: object) -> None:
+        raise Unreachable("the server is down")
+
+    clock = ManualClock()
+    with MemoryPool() as pool, open_table(pool, clock=clock) as table:
+        names = partial(table.names, "tasks")
+        for _ in range(2):
+            with monkeypatch.context() as outage:
+                outage.setattr(PoolTable, "names", fail)
+                first = clock.submit(names)
+                clock.advance(MAX_OUTAGE - 1)
+                assert not first.done()
+                clock.advance(2)
+                assert isinstance(first.exception(0), Unreachable)
+                assert isinstance(clock.submit(names).exception(0), Unreachable)
+            assert names() == []
 
 
 def test_nodes_with_pools_of_their_own_are_refused() -> None:

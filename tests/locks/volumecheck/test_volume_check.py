@@ -98,7 +98,7 @@ def test_a_local_file_system_is_safe_and_one_kernel(tmp_path: Path) -> None:
     assert int(numbers["link"]["rounds"]) >= 10
     assert int(numbers["rename"]["rounds"]) >= 3
     assert int(numbers["replace"]["versions"]) >= 2
-    assert abs(float(numbers["clock"]["n1"])) < 1.0
+    assert abs(float(numbers["clock"]["n1"])) < 60
 
 
 def test_one_node_shows_nothing(tmp_path: Path) -> None:

@@ -81,7 +81,7 @@ def test_each_thread_gets_the_answer_to_its_own_step() -> None:
     echo = """
 for line in sys.stdin:
     asked = json.loads(line)
-    time.sleep(0.05)
+    time.sleep(0.005)
     print(json.dumps({"id": asked["id"], "ok": True, "result": asked["step"]}), flush=True)
 """
     with program(echo) as node, ThreadPoolExecutor(8) as pool:
@@ -104,9 +104,11 @@ def test_an_agent_answers() -> None:
 
 
 def test_a_late_answer_is_not_taken_for_the_next_one() -> None:
-    slow = "for n, line in enumerate(sys.stdin): time.sleep(0.3 if n == 0 else 0); "
-    answer = "print(json.dumps({'id': json.loads(line)['id'], 'ok': True, 'result': {'n': n}}), flush=True)"
-    with program(slow + answer) as node:
+    late = """
+for n, line in enumerate([input(), input()]):
+    print(json.dumps({"id": json.loads(line)["id"], "ok": True, "result": {"n": n}}), flush=True)
+"""
+    with program(late) as node:
         with pytest.raises(DeadlineExceeded, match=r"n did not answer the step 'time' within 0\.05 s"):
             node.ask({"do": "time"}, 0.05)
         assert node.ask({"do": "time"}, 120) == {"n": 1}
