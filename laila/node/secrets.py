@@ -19,7 +19,7 @@ from laila.errors import BadConfig, LailaError
 from laila.node.http import Route
 from laila.node.status import json_response
 from laila.peering.dialer import DialerState
-from laila.system.clock import Pace
+from laila.system.clock import NEGLIGIBLE, Pace
 from laila.system.keyring import RELOAD_INTERVAL, Keyring, ReloadingKeyring, Role, role_of
 
 if TYPE_CHECKING:
@@ -137,7 +137,7 @@ class NodeSecrets:
         self._wake.set()
 
     def _keep_certified(self, node: NodeStatus) -> None:
-        pace = Pace()
+        pace = Pace(NEGLIGIBLE)
         while not self._stopped.is_set():
             started = time.monotonic()
             try:

@@ -23,8 +23,8 @@ takes the entry away from the manifest without a lookup. Digests ignore the orig
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable
+from datetime import UTC, datetime
 from enum import Enum
 from typing import Any, Final, NamedTuple
 
@@ -50,6 +50,7 @@ from laila.pools.ids import (
     without_scope,
 )
 from laila.system import buffers
+from laila.system.clock import SYSTEM
 from laila.system.display.prompt import Wrapper
 from laila.system.files.extents import pieces_of
 
@@ -525,7 +526,7 @@ def constant(
         BadValue: An argument is invalid, or `copy=False` was given for anything but an array that owns its memory.
     """
     if ttl is None:  # the most frequent case
-        return Entry._make(["constant", nickname, 0, time.time()], data, global_id, copy)
+        return Entry._make(["constant", nickname, 0, SYSTEM.wall()], data, global_id, copy)
     return Entry._make(_header("constant", nickname, 0, 0, ttl), data, global_id, copy)
 
 
@@ -580,7 +581,7 @@ def _header(
     kind: str, nickname: str | None, evolution: int, history: int | None, ttl: float | None
 ) -> list[Any]:
     """Return the header of a new record. `history` is 0 for none, and None for one without a bound."""
-    now = time.time()
+    now = SYSTEM.wall()
     header = [kind, nickname, evolution, now if history == 0 else _timestamp(now)]
     if ttl is None:
         return [*header, history] if history else header
@@ -596,7 +597,7 @@ def _checked_history(history: object) -> int:
 
 
 def _timestamp(seconds: float) -> str:
-    return time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(seconds)) + f".{int(seconds % 1 * 1000):03}+00:00"
+    return datetime.fromtimestamp(seconds, UTC).isoformat(timespec="milliseconds")
 
 
 def _checked_id(global_id: object, nickname: str | None) -> str:

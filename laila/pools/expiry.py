@@ -17,7 +17,6 @@ import contextlib
 import heapq
 import math
 import threading
-import time
 import weakref
 from collections.abc import Iterable, Sequence
 from itertools import compress
@@ -34,7 +33,7 @@ from laila.pools.listing import deadlines, matching
 from laila.pools.server_clock import ServerClock
 from laila.pools.variable_index import RecordStore, VariableIndex
 from laila.system import forks
-from laila.system.clock import PAUSE_FACTOR, Clock
+from laila.system.clock import Clock, Pace
 
 Items = Sequence[tuple[str, Encoded]]
 
@@ -86,7 +85,8 @@ class Expiry:
 
     def leave_to_parent(self) -> None:
         """Start with nothing to do. A forked child has neither the thread nor the duties of its parent."""
-        self._changed = threading.Condition()
+        self._lock = threading.RLock()
+        self._changed = threading.Condition(self._lock)
         self._thread: threading.Thread | None = None
         self._queue: list[tuple[float, str]] = []
         self._scheduled: dict[str, float] = {}
@@ -94,6 +94,7 @@ class Expiry:
         self._check_at = math.inf
         self._last_scan = -math.inf
         self._no_scan_before = -math.inf
+        self._pace = Pace()
 
     # -- the time --
 
@@ -228,20 +229,20 @@ class Expiry:
     def supervise(self) -> None:
         """Reclaim the expired entries of all processes, now and until the pool is closed. A node does this."""
         if self._needs_notice:
-            with self._changed:
+            with self._lock:
                 self._check_at = self.clock.wall()
                 self._wake()
 
     def close(self) -> None:
         """Wait for the thread, which ends as soon as it sees that the pool is closed."""
-        with self._changed:
+        with self._lock:
             thread = self._thread
             self._changed.notify()
         if thread is not None and thread is not threading.current_thread():
             thread.join(_MAX_SLEEP)
 
     def _schedule(self, key: str, at: float) -> None:
-        with self._changed:
+        with self._lock:
             if self._scheduled.get(key, math.inf) <= at:
                 return  # a later deadline is found then
             if len(self._queue) >= MAX_SCHEDULED or len(key) > _MAX_SCHEDULED_KEY:
@@ -253,7 +254,7 @@ class Expiry:
                 self._wake()
 
     def _schedule_scan(self, at: float) -> None:
-        with self._changed:
+        with self._lock:
             if at < self._scan_at:
                 self._scan_at = at
                 self._wake()
@@ -261,10 +262,9 @@ class Expiry:
     def _wake(self) -> None:
         self._changed.notify()
         if self._thread is None and self.in_background:
-            thread = threading.Thread(target=self._run, name="laila-expiry", daemon=True)
+            self._changed = self.clock.condition(self._lock)  # the backend may have got another clock
             with contextlib.suppress(RuntimeError):  # Python is exiting; a later scan does the work
-                thread.start()
-                self._thread = thread
+                self._thread = self.clock.start(self._run, "laila-expiry")
 
     def _run(self) -> None:
         failing = False
@@ -281,9 +281,9 @@ class Expiry:
 
     def _await_work(self) -> bool:
         """Wait until something is due. Return False if nothing ever will be."""
-        with (changed := self._changed):
+        with (lock := self._lock):
             # Under gevent the thread is a greenlet, which a forked child inherits.
-            while changed is self._changed:
+            while lock is self._lock:
                 first = self._queue[0][0] if self._queue else math.inf
                 due = min(first, self._check_at, max(self._scan_at, self._no_scan_before))
                 if due == math.inf or self._pool.closed:
@@ -291,7 +291,7 @@ class Expiry:
                     return False
                 if (left := due - self.clock.wall()) <= 0:
                     return True
-                changed.wait(min(left, _MAX_SLEEP))
+                self._changed.wait(min(left, _MAX_SLEEP))
         return False
 
     def _work(self) -> None:
@@ -300,9 +300,9 @@ class Expiry:
             self._check_notice(now)
         elif max(self._scan_at, self._no_scan_before) <= now:
             self._scan_at = math.inf
-            began = time.monotonic()
+            began = self.clock.now()
             self.scan()
-            self._no_scan_before = self.clock.wall() + PAUSE_FACTOR * (time.monotonic() - began)
+            self._no_scan_before = self.clock.wall() + self._pace.pause(self.clock.now() - began)
         elif (key := self._next_key()) is not None:
             self._reclaim(key)
 
@@ -317,7 +317,7 @@ class Expiry:
                 self._schedule_scan(now)
 
     def _next_key(self) -> str | None:
-        with self._changed:
+        with self._lock:
             if not self._queue:
                 return None
             at, key = heapq.heappop(self._queue)

@@ -44,7 +44,6 @@ from __future__ import annotations
 import contextlib
 import os
 import threading
-import time
 import weakref
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
@@ -729,7 +728,7 @@ def _locked(pool: Pool) -> Iterator[Callable[[], None]]:
             raise Busy("another program took over the pool's lock for manifests; forget the manifest again")
 
     with _mutex(pool):
-        deadline = time.monotonic() + MAX_WAIT
+        deadline = pool.backend.clock.now() + MAX_WAIT
         try:
             while not swap():
                 _await_unlocked(pool, deadline)
@@ -741,11 +740,12 @@ def _locked(pool: Pool) -> Iterator[Callable[[], None]]:
 
 def _await_unlocked(pool: Pool, deadline: float | None = None) -> None:
     """Wait until no other program holds the lock. Raises Busy."""
+    clock = pool.backend.clock
     seen = None
-    since = time.monotonic()
+    since = clock.now()
     deadline = deadline or since + MAX_WAIT
     while pool.capabilities.shared and (lock := pool.backend.read([LOCK_KEY])[0]) is not None:
-        now = time.monotonic()
+        now = clock.now()
         if not same(lock, seen):
             seen = lock
             since = now
@@ -753,4 +753,4 @@ def _await_unlocked(pool: Pool, deadline: float | None = None) -> None:
             pool.delete(LOCK_KEY)
         if now >= deadline:
             raise Busy(f"other programs have been forgetting manifests for {MAX_WAIT:g} s; try again later")
-        time.sleep(_POLL)
+        clock.sleep(_POLL)

@@ -17,7 +17,6 @@ from __future__ import annotations
 import math
 import os
 import threading
-import time
 from collections import OrderedDict
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import takewhile
@@ -40,9 +39,10 @@ from laila.pools.backend import (
 )
 from laila.pools.entries import record_digest
 from laila.pools.listing import candidates, entry_summaries, listed_name, summary_of
-from laila.pools.subscriptions import ANY_KEY, IDLE_FACTOR, ReadDuration
+from laila.pools.subscriptions import ANY_KEY
 from laila.system.activity import checkpoint
 from laila.system.buffers import counted
+from laila.system.clock import PAUSE_FACTOR, SYSTEM, Pace
 from laila.system.forks import unlocked_in_child
 from laila.system.mutex import new_mutex
 from laila.system.timers import call_later
@@ -101,7 +101,7 @@ def view_of(pools: Sequence[Pool], prefix: str) -> PrefixView:
             _views[key] = PrefixView(pools, prefix)
         _views.move_to_end(key)
         view = _views[key]
-        view.used_at = time.monotonic()
+        view.used_at = SYSTEM.now()
         if len(_views) > MAX_VIEWS:
             _views.popitem(last=False)[1].close()
     return view
@@ -111,7 +111,7 @@ def _drop_when_unused(key: tuple[str, ...]) -> None:
     with _views_lock:
         if key not in _views:
             return
-        left = _views[key].used_at + _LINGER - time.monotonic()
+        left = _views[key].used_at + _LINGER - SYSTEM.now()
         if left > 0:
             call_later(left, lambda: _drop_when_unused(key))
         else:
@@ -216,9 +216,10 @@ class _Scanner:
         self._others: set[int] = set()
         """The hashes of the keys and tags of listed entries that do not match, which need not be read again."""
         self._scanned_at = -math.inf
-        self._scan_duration = ReadDuration()
+        self._pace = Pace()
+        self._min_pause = 0.0
         self._scan_is_wanted = True
-        self._idle_factor = IDLE_FACTOR
+        self._idle_factor = PAUSE_FACTOR
         self._next_expiry = math.inf
         """The monotonic time at which a known entry may have expired."""
         pool.changes.add_listener(self._note, pool.changes.feed())
@@ -234,7 +235,7 @@ class _Scanner:
         self._scan_is_wanted |= ANY_KEY in keys
         keys.discard(ANY_KEY)
         try:
-            if scan or time.monotonic() >= self._next_scan():
+            if scan or self._backend.clock.now() >= self._next_scan():
                 yield from self._scan()
             else:
                 yield from self._examine(keys | self._expiring())
@@ -273,7 +274,7 @@ class _Scanner:
             self._note([key])
 
     def pause(self) -> float:
-        return max(0.0, min(self._next_scan(), self._next_expiry) - time.monotonic())
+        return max(0.0, min(self._next_scan(), self._next_expiry) - self._backend.clock.now())
 
     def _note(self, keys: Sequence[str]) -> None:
         with self._notified_lock:
@@ -283,18 +284,18 @@ class _Scanner:
 
     def _next_scan(self) -> float:
         """Return the monotonic time of the next listing. Listings take a small share of the time, however slow."""
-        pause = IDLE_FACTOR * self._scan_duration.seconds
+        pause = self._min_pause
         if not self._scan_is_wanted:
             recheck = self._backend.recheck_interval
             if self._pool.changes.reports_all_writes:
-                idle_pause = _FACTOR_WITH_FEED * self._scan_duration.seconds
+                idle_pause = _FACTOR_WITH_FEED * self._pace.usual
             else:
-                idle_pause = min(self._idle_factor * self._scan_duration.seconds, _MAX_IDLE_PAUSE)
+                idle_pause = min(self._idle_factor * self._pace.usual, _MAX_IDLE_PAUSE)
             pause = max(pause, idle_pause, _SCAN_WITHOUT_RECHECK if math.isinf(recheck) else recheck)
         return self._scanned_at + pause
 
     def _scan(self) -> Iterator[str]:
-        began = time.monotonic()
+        began = self._backend.clock.now()
         self._scan_is_wanted = False
         self._idle_factor = min(2 * self._idle_factor, _MAX_IDLE_FACTOR)
         if isinstance(self._backend, TagListing):
@@ -302,10 +303,10 @@ class _Scanner:
         else:
             changed = self._examine(candidates(self._backend, self._prefix), is_listing=True)
         for key in changed:
-            self._idle_factor = IDLE_FACTOR
+            self._idle_factor = PAUSE_FACTOR
             yield key
-        self._scanned_at = time.monotonic()
-        self._scan_duration.record(self._scanned_at - began)
+        self._scanned_at = self._backend.clock.now()
+        self._min_pause = self._pace.pause(self._scanned_at - began)
 
     def _compare_tags(self, tags: dict[str, object]) -> Iterator[str]:
         """Read only the entries whose tags are new."""
@@ -321,11 +322,11 @@ class _Scanner:
 
     def _expiring(self) -> set[str]:
         """Return the known entries whose time to live has run out."""
-        if time.monotonic() < self._next_expiry:
+        if self._backend.clock.now() < self._next_expiry:
             return set()
         now = self._pool.expiry.now()
         later = (known.expires for known in self.known.values() if known.expires > now)
-        self._next_expiry = time.monotonic() + min(later, default=math.inf) - now
+        self._next_expiry = self._backend.clock.now() + min(later, default=math.inf) - now
         return {key for key, known in self.known.items() if known.expires <= now}
 
     def _examine(
@@ -350,7 +351,7 @@ class _Scanner:
         for key, stamp in zip(found, self._stamps(found, tags or {}), strict=True):
             known = _Known(stamp, summaries[key].created, summaries[key].expires or math.inf)
             if known.expires < math.inf and (left := known.expires - self._pool.expiry.now()) > 0:
-                self._next_expiry = min(self._next_expiry, time.monotonic() + left)
+                self._next_expiry = min(self._next_expiry, self._backend.clock.now() + left)
             if self.known.get(key) != known:
                 self.known[key] = known
                 yield key

@@ -9,11 +9,11 @@ from __future__ import annotations
 
 import contextlib
 import threading
-import time
 from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Sequence
 from typing import NamedTuple
 
 from laila.system import forks
+from laila.system.clock import SYSTEM
 from laila.system.mutex import new_mutex
 
 Notifications = Generator[Iterable[str], None, None]
@@ -30,8 +30,6 @@ Listener = Callable[[Sequence[str]], object]
 
 ANY_KEY = "\0"
 """Its subscribers are woken by every write."""
-IDLE_FACTOR = 20
-"""The pause between two periodic reads is at least this many times as long as a read."""
 FEED_TURN = 0.1
 _LINGER = 5.0
 """Seconds for which a feed stays open without subscribers: a watcher has none while it handles a version."""
@@ -40,23 +38,6 @@ _FIRST_PAUSE = 0.5
 _MAX_PAUSE = 30.0
 """The longest pause between attempts to open a feed, in seconds."""
 _CLOSE_TIMEOUT = 2.0
-
-
-class ReadDuration:
-    """The seconds that a periodic read takes: the shorter of the last two, or 0 before there were two.
-
-    A single slow read may have had to connect or to load everything, or was stalled. It must not delay the next one.
-    """
-
-    __slots__ = ("_last", "seconds")
-
-    def __init__(self) -> None:
-        self._last = 0.0
-        self.seconds = 0.0
-
-    def record(self, seconds: float) -> None:
-        self.seconds = min(seconds, self._last)
-        self._last = seconds
 
 
 class Subscription(NamedTuple):
@@ -102,7 +83,7 @@ class Subscriptions:
 
     def remove(self, key: str, wake: Callable[[], object]) -> None:
         with self._lock:
-            self._used_at = time.monotonic()
+            self._used_at = SYSTEM.now()
             subscribers = self.by_key.get(key, set())
             subscribers.discard(wake)
             if not subscribers:
@@ -165,7 +146,7 @@ class Subscriptions:
     def _continues(self) -> bool:
         """Whether the calling thread should go on reading the feed. If not, the next subscriber starts another."""
         with self._lock:
-            if not self.by_key and time.monotonic() - self._used_at > _LINGER:
+            if not self.by_key and SYSTEM.now() - self._used_at > _LINGER:
                 self._thread = None
                 self.feed_is_live = False
             return self._thread is threading.current_thread() and not self._closed.is_set()

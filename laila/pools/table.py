@@ -24,7 +24,6 @@ from __future__ import annotations
 import hashlib
 import math
 import os
-import time
 from abc import abstractmethod
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -46,8 +45,9 @@ from laila.pools.ids import TABLE_ROW
 from laila.pools.lock_queue import LOCK_SPACES, LockCall, Reply, Submission
 from laila.pools.lock_queues import LockQueues
 from laila.pools.server_clock import ServerClock
-from laila.pools.subscriptions import IDLE_FACTOR, ReadDuration, Subscription, Wake
+from laila.pools.subscriptions import Subscription, Wake
 from laila.system.buffers import readonly_view
+from laila.system.clock import SYSTEM, Clock, Pace
 from laila.system.closable import Closable
 from laila.system.display.store_argument import StoreArgument
 
@@ -258,9 +258,9 @@ class Waiters:
         self._ended = False
 
     @contextmanager
-    def waiter(self) -> Iterator[SimpleQueue[bool]]:
+    def waiter(self, clock: Clock = SYSTEM) -> Iterator[SimpleQueue[bool]]:
         """Yield the queue of a new waiter. Its `put` is the waiter's `Wake`."""
-        wakeups = SimpleQueue[bool]()
+        wakeups = clock.queue()
         self._queues.add(wakeups)
         try:
             yield wakeups
@@ -295,6 +295,11 @@ class DirectTable(Table):
         self.location = location
         self._waiters = Waiters()
 
+    @property
+    def local_clock(self) -> Clock:
+        """The clock that times the waits of this process."""
+        return SYSTEM
+
     @abstractmethod
     def subscribe(
         self, key: str, version: str | None, seconds: float, wake: Wake, *, patient: bool = False
@@ -310,28 +315,30 @@ class DirectTable(Table):
 
     @cached_property
     def _lock_queues(self) -> LockQueues:
-        return LockQueues(self)
+        return LockQueues(self, self.local_clock)
 
     def has_changed(self, key: str, version: str | None) -> bool:
         """Return whether a row does not have this version."""
         return self.versions([key]) != [version]
 
     def wait(self, key: str, version: str | None, timeout: float, *, patient: bool = False) -> bool:
-        deadline = time.monotonic() + timeout
-        duration = ReadDuration()
-        with self._waiters.waiter() as wakeups:
+        clock = self.local_clock
+        deadline = clock.now() + timeout
+        pace = Pace()
+        rest = 0.0
+        with self._waiters.waiter(clock) as wakeups:
             subscription = self.subscribe(key, version, timeout, wakeups.put, patient=patient)
             try:
                 while True:
-                    pause = max(next(subscription.pauses), IDLE_FACTOR * duration.seconds)
-                    if self._waiters.sleep(wakeups, min(pause, deadline - time.monotonic())):
+                    pause = max(next(subscription.pauses), rest)
+                    if self._waiters.sleep(wakeups, min(pause, deadline - clock.now())):
                         return True
-                    began = time.monotonic()
+                    began = clock.now()
                     if self.has_changed(key, version):
                         return True
-                    if time.monotonic() >= deadline:
+                    if clock.now() >= deadline:
                         return False
-                    duration.record(time.monotonic() - began)
+                    rest = pace.pause(clock.now() - began)
             finally:
                 subscription.cancel()
 
@@ -362,6 +369,10 @@ class PoolTable(DirectTable):
         self._changes = changes
         self._backend = backend
         self._tagged = with_tags(backend)
+
+    @property
+    def local_clock(self) -> Clock:
+        return self._backend.clock
 
     def info(self) -> TableInfo:
         if (info := self.stored_info()).id:

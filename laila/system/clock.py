@@ -12,9 +12,9 @@ from typing import Any, TypeVar
 T = TypeVar("T")
 
 NEGLIGIBLE = 0.02
-"""Work that takes less than this many seconds needs no pause."""
+"""A measurement that takes less than this many seconds needs no pause."""
 PAUSE_FACTOR = 20
-"""Repeated work that takes longer than `NEGLIGIBLE` pauses for this many times its duration."""
+"""Repeated work pauses for this many times its duration."""
 
 # On macOS, CLOCK_MONOTONIC keeps running while the machine sleeps; `time.monotonic` does not.
 _BOOT_CLOCK = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
@@ -79,17 +79,20 @@ class Pace:
     """Spaces out repeated work so that it takes at most about 1/20 of the time.
 
     The shorter of the last two runs counts. Otherwise a single run that waited 3 s for a link or a busy machine would
-    suspend the work for a minute.
+    suspend the work for a minute. Work that takes at most `negligible` seconds needs no pause.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, negligible: float = 0.0) -> None:
+        self.usual = 0.0
+        """The seconds that a run takes, or 0 before there were two."""
         self._last = 0.0
+        self._negligible = negligible
 
     def pause(self, taken: float) -> float:
         """Return the seconds to wait after a run of `taken` seconds."""
-        usual = min(taken, self._last)
+        self.usual = min(taken, self._last)
         self._last = taken
-        return PAUSE_FACTOR * usual if usual > NEGLIGIBLE else 0.0
+        return PAUSE_FACTOR * self.usual if self.usual > self._negligible else 0.0
 
 
 class CachedGauge:
@@ -103,7 +106,7 @@ class CachedGauge:
         self._clock = clock
         self._lock = threading.Lock()
         self._known: dict[str, tuple[float, Any]] = {}
-        self._paces = defaultdict[str, Pace](Pace)
+        self._paces = defaultdict[str, Pace](lambda: Pace(NEGLIGIBLE))
 
     def take(self, key: str, read: Callable[[], T]) -> T:
         """The result of `read`, or the cached one. Raises the errors of `read`."""

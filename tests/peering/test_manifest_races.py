@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Iterator
 from functools import partial
 from itertools import count
@@ -87,7 +86,7 @@ def test_an_entry_that_is_memorized_during_a_removal_stays(make: Any, content: s
 @each_kind
 def test_a_newer_entry_under_a_plain_id_stays(make: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     # Only its creation time shows that such an entry is newer, so no two times may be equal.
-    monkeypatch.setattr(entries, "time", SimpleNamespace(**vars(time) | {"time": count(1e9).__next__}))
+    monkeypatch.setattr(entries, "SYSTEM", SimpleNamespace(wall=count(1e9).__next__))
     for race in races():
         race.memorize(entry := make(1))
         race.memorize(manifest := laila.manifest({"w": entry.global_id}))

@@ -15,6 +15,7 @@ from laila import errors
 from laila.peering.verbs.memory_api import MemoryApi
 from laila.pools import FilesystemPool, MemoryPool, Pool, SqlitePool, manifest_index
 from tests.peering.support import SECRET, node
+from tests.support.clock import HastyClock
 from tests.support.waiting import wait_until
 
 CHOSEN_UUID = "0b7e7dee-87b0-4c3a-9d5e-3c1f6a2b8e41"
@@ -286,13 +287,15 @@ def test_a_manifest_that_is_memorized_during_the_forget_of_another_program_is_wh
 
 
 @pytest.mark.usefixtures("local")
-def test_the_lock_of_a_dead_program_expires(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(manifest_index, "LEASE", 0.0)
+def test_the_lock_of_a_dead_program_expires(tmp_path: Path) -> None:
     with FilesystemPool(tmp_path) as pool:
+        clock = pool.backend.clock = HastyClock(0)
         pool[manifest_index.LOCK_KEY] = "dead"
         manifest = save("first", pool, w=laila.constant(1))
+        assert clock.now() == pytest.approx(manifest_index.LEASE, abs=1)
         pool[manifest_index.LOCK_KEY] = "dead"
         manifest.forget(pool=pool).wait()
+        assert clock.now() == pytest.approx(2 * manifest_index.LEASE, abs=1)
         assert leftovers(pool) == []
 
 

@@ -7,10 +7,8 @@ import logging
 import os
 import signal
 import threading
-import time
 from collections.abc import Iterator
 from pathlib import Path
-from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -25,6 +23,7 @@ from laila.peering.verbs.memory_api import MemoryApi
 from laila.pools import FilesystemPool, MemoryPool, Pool, manifest_index, variable_index
 from laila.pools.ids import MAX_NICKNAMES
 from tests.peering.support import FAST, SECRET, node
+from tests.support.clock import ManualClock
 from tests.support.ports import free_port
 from tests.support.waiting import wait_until
 
@@ -264,8 +263,7 @@ def test_a_variable_keeps_its_versions(place: tuple[MemoryApi, Pool]) -> None:
 def test_a_version_is_found_by_its_timestamp(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
     for number, seconds in enumerate((86400.25, 86401.5)):
         with monkeypatch.context() as patch:
-            clock = SimpleNamespace(time=lambda at=seconds: at, strftime=time.strftime, gmtime=time.gmtime)
-            patch.setattr("laila.pools.entries.time", clock)
+            patch.setattr("laila.pools.entries.SYSTEM", ManualClock(seconds))
             variable = laila.variable(0, nickname="v") if not number else laila.remember("v").wait().evolve(1)
         laila.memorize(variable).wait()
     found = laila.remember("v@creation_timestamp=1970-01-02T00:00:00.250+00:00").wait()

@@ -196,6 +196,7 @@ class PoolConformance:
             assert sorted(pool.backend.keys_named("b/")) == ["2", "b/4"]
 
     def test_neither_expiry_nor_the_bound_removes_what_a_manifest_names(self, pool: Pool) -> None:
+        pool.expiry.in_background = False
         versions = [variable(0, nickname="v", history=1, ttl=3600)]
         versions += [versions[0].evolve(1), versions[0].evolve(1).evolve(2)]
         by_id = constant("id", ttl=3600)

@@ -39,7 +39,7 @@ from tests.locks.servers import DurablePostgresServer, RedisServer, started
 from tests.peering.support import SECRET, node
 from tests.pools.model import Model, Value
 from tests.pools.s3_server import shared_server
-from tests.support.clock import ManualClock
+from tests.support.clock import HastyClock
 from tests.support.effort import amount
 from tests.support.lossy_proxy import LossyProxy
 
@@ -83,7 +83,7 @@ class Subject:
         self.pool, self.memory, self.proxy, self.other = pool, memory, proxy, other
         self.fault: Fault | None = None
         self.hit = False
-        self.clock = ManualClock(time.time())
+        self.clock = HastyClock(time.time())
         if not pool.transactional:  # replicas use their own clocks
             pool.backend.clock = self.clock
         pool.expiry.in_background = False

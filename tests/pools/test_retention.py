@@ -5,7 +5,7 @@ from __future__ import annotations
 import pickle
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -22,7 +22,6 @@ from laila.pools import FilesystemPool, MemoryPool, Pool, SqlitePool, expiry, ma
 from laila.pools.entries import Entry, record_digest
 from laila.pools.ids import COPY
 from tests.support.clock import ManualClock
-from tests.support.waiting import wait_until
 
 HOUR = 3600
 
@@ -199,7 +198,7 @@ def test_conditions_and_waits_take_an_expired_entry_for_absent(peer: Peer, pool:
     peer.update("variable", abs)
     two_hours_later(pool)
     with pytest.raises(errors.DeadlineExceeded):
-        peer.wait_for("constant", timeout=0.01)
+        peer.wait_for("constant", timeout=0)
     new = laila.constant("new", nickname="constant")
     assert isinstance(peer.memorize(new, if_version=version).exception, errors.ConditionFailed)
     peer.memorize(new, if_absent=True).wait()
@@ -208,13 +207,12 @@ def test_conditions_and_waits_take_an_expired_entry_for_absent(peer: Peer, pool:
 
 def test_a_later_write_replaces_the_deadline(pool: Pool) -> None:
     clock = pool.backend.clock = ManualClock(time.time())
-    for key, ttl in (("longer", 3 * HOUR), ("never", None), ("last", HOUR)):
-        pool[key] = laila.constant(1, ttl=HOUR)
+    for key, ttl in (("longer", 180), ("never", None), ("last", 60)):
+        pool[key] = laila.constant(1, ttl=60)
         pool[key] = laila.constant(2, ttl=ttl)
     for left in (["longer", "never"], ["never"]):
-        clock.advance(2 * HOUR)
-        pool.expiry._schedule("wakes the thread", 0)
-        wait_until(lambda left=left: sorted(pool.keys(include_index=True)) == left)
+        clock.advance(120)
+        assert sorted(pool.keys(include_index=True)) == left
 
 
 def test_a_cached_copy_expires_and_does_not_hide_a_newer_entry(pool: Pool) -> None:
@@ -228,10 +226,31 @@ def test_a_cached_copy_expires_and_does_not_hide_a_newer_entry(pool: Pool) -> No
 
 def test_entries_beyond_the_schedule_are_found_by_a_scan(pool: Pool, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(expiry, "MAX_SCHEDULED", 2)
+    clock = pool.backend.clock = ManualClock(time.time())
     for number in range(10):
-        pool[str(number)] = laila.constant(1, ttl=HOUR if number < 2 else 0.05)
+        pool[str(number)] = laila.constant(1, ttl=HOUR if number < 2 else 60)
         assert len(pool.expiry._queue) <= 2
-    wait_until(lambda: pool.count() == 2)
+    clock.advance(61)
+    assert pool.count() == 2
+
+
+@pytest.mark.parametrize(("durations", "scans"), [([30, 0, 0], 3), ([30, 30, 0], 2)])
+def test_only_repeatedly_slow_scans_delay_the_next(
+    pool: Pool, monkeypatch: pytest.MonkeyPatch, durations: list[int], scans: int
+) -> None:
+    def slow_keys() -> Iterable[str]:
+        clock.sleep(next(remaining))
+        return all_keys()
+
+    remaining = iter(durations)
+    all_keys = pool.backend.keys
+    monkeypatch.setattr(pool.backend, "keys", slow_keys)
+    monkeypatch.setattr(expiry, "MAX_SCHEDULED", 0)
+    clock = pool.backend.clock = ManualClock(time.time())
+    for ttl in (60, 120, 180):
+        pool[str(ttl)] = laila.constant(1, ttl=ttl)
+    clock.advance(200)
+    assert pool.count() == 3 - scans
 
 
 @pytest.mark.parametrize("successor", ["node", "writer", "reader"])
@@ -239,14 +258,15 @@ def test_the_entries_of_a_process_that_has_ended_are_reclaimed(successor: str, t
     with SqlitePool(tmp_path / "pool") as pool:
         pool["k"] = laila.constant(1, ttl=HOUR)
     with SqlitePool(tmp_path / "pool") as pool:
-        two_hours_later(pool)
+        clock = two_hours_later(pool)
         if successor == "node":
             pool.expiry.supervise()
         elif successor == "writer":
             pool["other"] = laila.constant(1, ttl=3 * HOUR)
         else:
             assert "k" not in pool
-        wait_until(lambda: "k" not in pool.keys(include_index=True))
+        clock.advance(0)
+        assert "k" not in pool.keys(include_index=True)
 
 
 @pytest.mark.parametrize(("ttl", "expected"), [(None, 0), (1000 * HOUR, 1)])
@@ -254,14 +274,13 @@ def test_an_idle_node_does_not_scan_again(
     ttl: float | None, expected: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with SqlitePool(tmp_path / "pool") as pool:
+        clock = pool.backend.clock = ManualClock(time.time())
         pool["k"] = laila.constant(1, ttl=ttl)
         scans, all_keys = [], pool.backend.keys
         monkeypatch.setattr(pool.backend, "keys", lambda: scans.append(1) or all_keys())
-        clock = two_hours_later(pool)
-        for _ in range(4):
-            clock.advance(HOUR)
-            pool.expiry.supervise()
-            wait_until(lambda: pool.expiry._check_at > clock.wall() and len(scans) >= expected)
+        clock.jump(2 * HOUR)
+        pool.expiry.supervise()
+        clock.advance(4 * expiry.SCAN_INTERVAL)
         assert len(scans) == expected
 
 

@@ -5,20 +5,19 @@ from __future__ import annotations
 import errno
 import os
 import time
-from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
 
 import pytest
-from test_key_value_pool import DictPool
 
 import laila
 from laila import errors
 from laila.pools import FilesystemPool
 from laila.pools.backends import filesystem
 from laila.pools.server_clock import ServerClock
+from tests.pools.dict_pool import DictPool
 from tests.pools.served_conformance import assert_a_fast_clock_deletes_nothing, shift_clock
+from tests.support.clock import ManualClock
 
 HOUR = 3600
 
@@ -92,11 +91,14 @@ def test_the_server_is_asked_rarely_and_only_for_entries_that_expire() -> None:
 
 
 def test_a_coarse_clock_goes_back_only_if_the_server_was_set_back() -> None:
-    readings: Callable[[], Any] = iter([100.0, 100.0, 50.0]).__next__
-    clock = ServerClock(readings, resolution=1.0)
+    local = ManualClock(0)
+
+    class Estimate(ServerClock):
+        def now(self) -> float:
+            return local.now()
+
+    clock = Estimate(iter([100.0, 100.0, 50.0]).__next__, resolution=1.0)
     clock.read()
-    time.sleep(0.01)
-    assert clock.read() == 100
-    assert clock.wall() >= 100.01
-    assert clock.read() == 50
-    assert clock.wall() < 60
+    local.advance(0.5)
+    assert (clock.read(), clock.wall()) == (100, 100.5)
+    assert (clock.read(), clock.wall()) == (50, 51)

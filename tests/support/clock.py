@@ -200,6 +200,13 @@ class ManualClock(Clock):
         self._running.clear()
 
 
+class HastyClock(ManualClock):
+    """A sleep lets its time pass at once. It suits a single call that polls in a thread that the test cannot start."""
+
+    def sleep(self, seconds: float) -> None:
+        self.jump(seconds)
+
+
 class _Condition(threading.Condition):
     """The lock must be held only once during a wait."""
 

@@ -21,6 +21,7 @@ from laila.pools.backends.s3 import S3Backend
 from laila.pools.table import PoolTable
 from laila.replication.links import Links, StillConnecting
 from laila.system.authorities import credential
+from laila.system.clock import PAUSE_FACTOR
 from laila.system.files.extents import THRESHOLD
 from laila.system.jitter import jitter
 from laila.system.keyring import Keyring, Role
@@ -220,21 +221,20 @@ def test_a_waiter_is_told_of_the_changes_of_another_user(kind: str, tmp_path: Pa
                 assert waiting.result(60)
 
 
-def test_one_slow_read_does_not_delay_a_waiter(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    def miss_a_write(table: PoolTable, key: str, version: str | None) -> bool:
-        monkeypatch.setattr(PoolTable, "has_changed", has_changed)
-        other.table.put(key, version)
-        return False
+def test_one_slow_read_does_not_delay_a_waiter(monkeypatch: pytest.MonkeyPatch) -> None:
+    def has_changed(table: PoolTable, key: str, version: str | None) -> bool:
+        reads.append(clock.now())
+        clock.sleep(next(durations))
+        return len(reads) == 4
 
-    has_changed = PoolTable.has_changed
-    monkeypatch.setattr(PoolTable, "has_changed", miss_a_write)
-    monkeypatch.setattr("laila.pools.table.IDLE_FACTOR", 1e9)  # so that any read is slow
-    with (
-        ThreadPoolExecutor(1) as thread,
-        SqlitePool(tmp_path / "pool") as pool,  # closing it ends the wait
-        SqlitePool(tmp_path / "pool") as other,
-    ):
-        assert thread.submit(pool.table.wait, "tasks/a", None, 3600).result(60)
+    reads: list[float] = []
+    durations = iter([3, 3, 0, 0])
+    monkeypatch.setattr(PoolTable, "has_changed", has_changed)
+    with MemoryPool() as pool:
+        clock = pool.backend.clock = ManualClock(0)
+        pool.backend.recheck_interval = 0.01
+        assert clock.run(lambda: pool.table.wait("tasks/a", None, 3600))
+    assert reads == pytest.approx([0, 3, 6 + 3 * PAUSE_FACTOR, 6 + 3 * PAUSE_FACTOR], abs=0.1)
 
 
 def test_a_wait_that_a_node_has_no_room_for_becomes_a_read(monkeypatch: pytest.MonkeyPatch) -> None:

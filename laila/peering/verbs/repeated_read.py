@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Any
 
 from laila.errors import LailaError
 from laila.peering.verbs.long_poll import LongPoll
-from laila.pools.subscriptions import IDLE_FACTOR, ReadDuration
 from laila.system.buffers import MemoryReservation
+from laila.system.clock import Pace
 from laila.system.mutex import new_mutex
 from laila.system.timers import call_later
 
@@ -38,7 +38,7 @@ class RepeatedRead(LongPoll):
         self._lock = new_mutex()
         self._running = True
         self._woken = False
-        self._duration = ReadDuration()
+        self._pace = Pace()
         self._cancel_timer: Callable[[], None] = lambda: None
 
     @abstractmethod
@@ -86,8 +86,7 @@ class RepeatedRead(LongPoll):
         elif now >= self._deadline:
             self.end(self._unchanged())
         else:
-            self._duration.record(now - started)
-            self._sleep(max(self._next_pause(), IDLE_FACTOR * self._duration.seconds))
+            self._sleep(max(self._next_pause(), self._pace.pause(now - started)))
 
     def _sleep(self, seconds: float) -> None:
         """Read again after this pause, unless a notification or the deadline comes first."""

@@ -28,7 +28,6 @@ import fcntl
 import os
 import secrets
 import threading
-import time
 import zlib
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from functools import partial
@@ -68,6 +67,7 @@ from laila.pools.record_format import (
 from laila.pools.server_clock import ServerClock
 from laila.pools.subscriptions import FEED_TURN, Feed, Notifications
 from laila.system.buffers import foreseen, same
+from laila.system.clock import SYSTEM, Clock
 from laila.system.display.store_argument import StoreArgument
 from laila.system.files import inotify, syncfs
 from laila.system.files.durable_files import (
@@ -209,7 +209,7 @@ class FilesystemBackend(Backend, Searchable, Shared, GroupCommitting):
                 path.unlink()
             except OSError as error:
                 if error.errno in (errno.EROFS, errno.EACCES, errno.EPERM):
-                    return time.time()  # this process cannot delete anything either
+                    return SYSTEM.wall()  # this process cannot delete anything either
                 if error.errno not in (errno.ENOSPC, errno.EDQUOT):
                     raise
                 return (self.path / TEMPORARY).stat().st_mtime  # an earlier time of the server
@@ -308,7 +308,7 @@ class FilesystemBackend(Backend, Searchable, Shared, GroupCommitting):
 
     def _sync(self, shards: Collection[str], syncfs_fd: int | None = None) -> None:
         """Make the names in these directories durable. `syncfs_fd`: see `_file_system`."""
-        now = time.time_ns() - _CTIME_RESOLUTION
+        now = int(SYSTEM.wall() * 1e9) - _CTIME_RESOLUTION
         if syncfs_fd is None:
             for shard in shards:
                 sync_directory(self.path / shard)
@@ -576,7 +576,7 @@ class FilesystemBackend(Backend, Searchable, Shared, GroupCommitting):
             return
         with closing(descriptor):
             mode = fcntl.LOCK_EX if exclusive else fcntl.LOCK_SH
-            _lock_within(lambda: try_flock(descriptor, mode), self.path, exclusive=exclusive)
+            _lock_within(lambda: try_flock(descriptor, mode), self.path, self.clock, exclusive=exclusive)
             try:
                 yield
             finally:
@@ -589,7 +589,7 @@ class FilesystemBackend(Backend, Searchable, Shared, GroupCommitting):
         path = self.path / _SWAP
         lock = RecordLock(path, lambda: open_shared(path, os.O_RDWR | os.O_NOFOLLOW | OPEN_FLAGS))
         with contextlib.closing(lock):
-            _lock_within(lambda: lock.try_lock(shared=False), self.path, exclusive=True)
+            _lock_within(lambda: lock.try_lock(shared=False), self.path, self.clock, exclusive=True)
             yield
 
     def _make_shards(self, shards: set[str]) -> None:
@@ -659,9 +659,9 @@ class FilesystemBackend(Backend, Searchable, Shared, GroupCommitting):
                 writer_file.close()
 
 
-def _lock_within(try_lock: Callable[[], bool], path: Path, *, exclusive: bool) -> None:
+def _lock_within(try_lock: Callable[[], bool], path: Path, clock: Clock, *, exclusive: bool) -> None:
     """Wait for the lock. On a file system without locks, writers continue without one, and a swap is refused."""
-    until = time.monotonic() + LOCK_TIMEOUT
+    until = clock.now() + LOCK_TIMEOUT
     pause = 0.0005
     while True:
         try:
@@ -671,12 +671,12 @@ def _lock_within(try_lock: Callable[[], bool], path: Path, *, exclusive: bool) -
             if not exclusive and error.errno in _NO_LOCK_ERRNOS:
                 return
             raise
-        if time.monotonic() > until:
+        if clock.now() > until:
             raise StorageError(
                 f"cannot write in {path}: other writers kept it locked for {LOCK_TIMEOUT:g} s (EBUSY)",
                 reason="EBUSY",
             )
-        time.sleep(pause)
+        clock.sleep(pause)
         pause = min(pause * 2, 0.01)
 
 

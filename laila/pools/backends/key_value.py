@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import inspect
 import threading
-import time
 import weakref
 from abc import abstractmethod
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -19,6 +18,7 @@ from laila.pools.base import Pool, PoolCapabilities
 from laila.pools.entries import deadline_of
 from laila.pools.record_format import pack, unpack
 from laila.pools.server_clock import ServerClock
+from laila.system.clock import SYSTEM
 from laila.system.forks import unlocked_in_child
 
 
@@ -117,7 +117,7 @@ class KeyValuePool(Pool):
 
     def _server_time(self) -> float:
         """Return the Unix time by which entries expire. Override it with the store's own clock, if it has one."""
-        return time.time()
+        return SYSTEM.wall()
 
     def _empty(self) -> None:
         """Remove all keys."""

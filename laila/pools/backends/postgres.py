@@ -24,7 +24,6 @@ import hashlib
 import os
 import re
 import threading
-import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import closing, suppress
 from functools import partial
@@ -57,6 +56,7 @@ from laila.pools.record_format import pack, packed_size, peek_many, unpack
 from laila.pools.server_clock import ServerClock
 from laila.pools.subscriptions import ANY_KEY, FEED_TURN, Feed, Notifications
 from laila.system import buffers, forks
+from laila.system.clock import SYSTEM
 from laila.system.concurrency import wait_until
 from laila.system.display.store_argument import StoreArgument
 from laila.system.servers.postgres_address import PostgresAddress
@@ -395,9 +395,9 @@ class PostgresBackend(Backend, BatchRemoving, Searchable, Served, Shared, Tagged
         next_try = 0.0
         try:
             while not self._sessions.is_outdated(session):  # the subscribers' reads find that out
-                if not has_lock and time.monotonic() >= next_try:
+                if not has_lock and SYSTEM.now() >= next_try:
                     has_lock, has_listener = session.read(sql.take_listening_lock(self._listening_lock))[0]
-                    next_try = time.monotonic() + (_LISTENER_CHECK if has_listener else _LOCK_RETRY)
+                    next_try = SYSTEM.now() + (_LISTENER_CHECK if has_listener else _LOCK_RETRY)
                     if has_lock:
                         yield keys
                 ids = set(b" ".join(session.notifications(FEED_TURN)).decode().split())
@@ -682,10 +682,10 @@ class _Upload:
 
     def send(self, statement: str, *values: Value) -> bool:
         """Run a statement, and return whether it has changed a row."""
-        began = time.monotonic()
+        began = SYSTEM.now()
         changed = self._session.execute(statement, *values, cached=True).changed
         sent = sum(len(value) for value in values if isinstance(value, memoryview))
-        rate = sent / max(time.monotonic() - began, 1e-6)
+        rate = sent / max(SYSTEM.now() - began, 1e-6)
         self.chunk = min(CHUNK, max(_MIN_CHUNK, int(rate * self._timeout / 20)))
         return bool(changed)
 

@@ -30,7 +30,6 @@ import os.path
 import re
 import secrets
 import threading
-import time
 from bisect import bisect_right
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -407,7 +406,7 @@ class S3Backend(Backend, BatchRemoving, DatedListing, Searchable, Served, Shared
     def probe(self) -> None:
         name = f"{self._prefix}ready.probe"
         self._head(name)
-        if time.monotonic() - self._written_at > PROBE_WRITE_INTERVAL:
+        if self.clock.now() - self._written_at > PROBE_WRITE_INTERVAL:
             with before_change():
                 self._put(name, [b"probe"], {})
             with contextlib.suppress(StorageError):  # a user who may not delete can still store entries
@@ -551,7 +550,7 @@ class S3Backend(Backend, BatchRemoving, DatedListing, Searchable, Served, Shared
             self._written_at = -math.inf
             raise
         if stored:
-            self._written_at = time.monotonic()
+            self._written_at = self.clock.now()
         return stored
 
     def _change(
@@ -571,7 +570,7 @@ class S3Backend(Backend, BatchRemoving, DatedListing, Searchable, Served, Shared
                     or error.reason not in ("EBUSY", "ECONNREFUSED", "ETIMEDOUT")
                 ):
                     raise
-            time.sleep(retry_delay(tries))
+            self.clock.sleep(retry_delay(tries))
             tries += 1
 
     def _upload(
@@ -633,9 +632,9 @@ class S3Backend(Backend, BatchRemoving, DatedListing, Searchable, Served, Shared
                 return True
             return False
 
-        began = time.monotonic()
+        began = self.clock.now()
         creates = put(IfNoneMatch="*") and not put(IfNoneMatch="*")
-        self._write_seconds = (time.monotonic() - began) / 2
+        self._write_seconds = (self.clock.now() - began) / 2
         with self._translate_errors("swap", absent_is_none=True):
             tag = self._client().get_object(**place)["ETag"].strip('"')
             forms = [form for form in ('"{}"', "{}") if put(IfMatch=form.format(tag))]

@@ -30,7 +30,6 @@ import shutil
 import sqlite3
 import stat
 import threading
-import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import TypeVar
@@ -38,6 +37,7 @@ from typing import TypeVar
 from laila.errors import BadValue, Corrupt, LailaError, LimitExceeded, StorageError, UnsafeVolume
 from laila.pools.backend import REFUSALS, before_change
 from laila.system import forks
+from laila.system.clock import SYSTEM
 from laila.system.files.durable_files import identity, make_directory, reported, share, sync_directory
 from laila.system.files.mounts import NETWORK, Disk, remember, require_mounted
 from laila.system.files.reserve import Reserve, is_full
@@ -405,7 +405,7 @@ class Database:
                     f"process that may write can recover them; open it once where it is writable (EROFS)",
                     reason="EROFS",
                 ) from error
-            time.sleep(TIME_STEP)  # so that a later change gets another mtime
+            SYSTEM.sleep(TIME_STEP)  # so that a later change gets another mtime
             self._opened_as = self._fingerprint()
             try:
                 self._try_open(Mode.IMMUTABLE)
@@ -476,15 +476,15 @@ def _margin_for(file_size: int) -> int:
 
 def _retry_while_busy(operation: Callable[[], object]) -> None:
     """Repeat while the file is busy: changing the journal mode does not wait for other processes that open the file."""
-    until = time.monotonic() + WAIT_SECONDS
+    until = SYSTEM.now() + WAIT_SECONDS
     while True:
         try:
             operation()
             return
         except sqlite3.OperationalError as error:
-            if error.sqlite_errorcode & 0xFF != sqlite3.SQLITE_BUSY or time.monotonic() > until:
+            if error.sqlite_errorcode & 0xFF != sqlite3.SQLITE_BUSY or SYSTEM.now() > until:
                 raise
-            time.sleep(0.005)
+            SYSTEM.sleep(0.005)
 
 
 _REASONS = {

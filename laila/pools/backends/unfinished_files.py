@@ -12,13 +12,13 @@ import math
 import os
 import secrets
 import shutil
-import time
 from collections.abc import Collection, Mapping
 from pathlib import Path
 from typing import BinaryIO
 
 from laila.codec import Encoded
 from laila.pools.record_format import pack, packed_size, write_in_pieces
+from laila.system.clock import SYSTEM
 from laila.system.concurrency import wait_until
 from laila.system.files.durable_files import (
     TEMPORARY,
@@ -137,7 +137,7 @@ def remove_dead(path: Path) -> None:
     refuse_links(path)
     before = math.inf
     if path.suffix != TEMPORARY:
-        if path.stat().st_mtime < time.time() - _ABANDONED and not path.with_suffix("").exists():
+        if path.stat().st_mtime < SYSTEM.wall() - _ABANDONED and not path.with_suffix("").exists():
             path.unlink()
         return
     with contextlib.ExitStack() as stack:
@@ -145,7 +145,7 @@ def remove_dead(path: Path) -> None:
             if not try_flock(stack.enter_context(path.open("r+b")).fileno(), fcntl.LOCK_EX):
                 return
         except OSError:  # locks do not work here: only old files belong to a dead writer
-            before = time.time() - _ABANDONED
+            before = SYSTEM.wall() - _ABANDONED
         for file in [*path.parent.glob(f"{path.name}.*"), path]:  # the locked one goes last
             with contextlib.suppress(FileNotFoundError):
                 if file.stat().st_mtime < before:

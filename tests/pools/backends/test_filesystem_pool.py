@@ -27,6 +27,7 @@ from laila.system.buffers import MAP_FROM
 from laila.system.files.format_file import FormatFile
 from tests.pools.durable_conformance import DurablePoolConformance
 from tests.pools.pool_conformance import content, record
+from tests.support.clock import ManualClock
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.disk]
@@ -203,10 +204,19 @@ def test_strangers_files_are_not_entries_and_are_left_alone(tmp_path: Path) -> N
         assert sorted(path.name for path in tmp_path.rglob("*.txt")) == ["notes.txt"]
 
 
-def test_writers_wait_for_a_swap_and_a_swap_for_them(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_writers_wait_for_a_swap_and_a_swap_for_them(tmp_path: Path) -> None:
     """So nothing changes between its look and its rename; who waits for too long says so, and nothing has changed."""
-    monkeypatch.setattr(filesystem_module, "LOCK_TIMEOUT", 0.1)
+
+    def refusal(change: Callable[[], object]) -> str:
+        outcome = clock.submit(change)
+        clock.jump(filesystem_module.LOCK_TIMEOUT - 1)
+        clock.advance(0)
+        assert not outcome.done()
+        clock.jump(2)
+        return outcome.exception(60).reason
+
     with FilesystemPool(tmp_path) as pool:
+        clock = pool.backend.clock = ManualClock()
         pool.put("k", record(b"old"))
         changes = [
             lambda: pool.put("k", record(b"new")), lambda: pool.put_many([("new", record()), ("k", record(b"new"))]),
@@ -214,13 +224,9 @@ def test_writers_wait_for_a_swap_and_a_swap_for_them(tmp_path: Path, monkeypatch
         ]  # fmt: skip
         with (tmp_path / ".swap").open("rb") as held:
             fcntl.flock(held, fcntl.LOCK_EX)
-            for change in changes:
-                with pytest.raises(errors.StorageError) as caught:
-                    change()
-                assert caught.value.reason == "EBUSY"
+            assert list(map(refusal, changes)) == ["EBUSY"] * len(changes)
             fcntl.flock(held, fcntl.LOCK_SH)
-            with pytest.raises(errors.StorageError):
-                changes[-1]()
+            assert refusal(changes[-1]) == "EBUSY"
             assert (list(pool), content(pool.get("k"))) == (["k"], content(record(b"old")))
             changes[0]()
         assert pool.swap("k", record(b"new"), record(b"swapped"))

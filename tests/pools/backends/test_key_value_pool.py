@@ -7,24 +7,8 @@ from pathlib import Path
 import pytest
 
 from laila.errors import BadConfig, Corrupt, StorageError
-from laila.pools import KeyValuePool
+from tests.pools.dict_pool import DictPool
 from tests.pools.pool_conformance import PoolConformance
-
-
-class DictPool(KeyValuePool):
-    store: dict[str, bytes]
-
-    def _read(self, key: str) -> bytes | None:
-        return self.store.get(key)
-
-    def _write(self, key: str, value: bytes) -> None:
-        self.store[key] = value
-
-    def _delete(self, key: str) -> None:
-        del self.store[key]
-
-    def _keys(self) -> list[str]:
-        return list(self.store)
 
 
 class TestKeyValuePool(PoolConformance):

@@ -64,7 +64,7 @@ def test_a_directory_in_its_place_is_a_storage_error(tmp_path: Path) -> None:
 
 
 def test_a_writer_that_does_not_let_go_is_ebusy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(database_module, "WAIT_SECONDS", 0.1)
+    monkeypatch.setattr(database_module, "WAIT_SECONDS", 0.0)  # SQLite itself waits, in real time
     with SqlitePool(tmp_path / "pool") as pool, closing(sqlite3.connect(tmp_path / "pool")) as other:
         pool.put("k", record(b"old"))
         other.execute("BEGIN IMMEDIATE")
