@@ -13,7 +13,6 @@ import math
 import os
 import socket
 import threading
-import time
 import uuid
 import warnings
 import weakref
@@ -207,7 +206,7 @@ class DistributedAgent(AgentDirectory):
         self._heartbeat_thread: HeartbeatThread | None = None
         self._heartbeats_since = -math.inf
         self._holdings = Holdings(self._storage, self.expiry)
-        self._releases = Watch(self._leases.next_release)
+        self._releases = Watch(self._leases.next_release, clock)
         self._workers: set[Worker] = set()
 
     # -- registration and heartbeats ---------------------------------------------------------------------
@@ -298,10 +297,14 @@ class DistributedAgent(AgentDirectory):
         with self._mutex:
             if self._heartbeat_thread is None or not self._heartbeat_thread.running:
                 self._heartbeat_thread = HeartbeatThread(
-                    self.heartbeat, period, self.expiry / HEARTBEATS_PER_EXPIRY, self.agent_id
+                    self.heartbeat,
+                    period,
+                    self.expiry / HEARTBEATS_PER_EXPIRY,
+                    self.agent_id,
+                    self._clock.local,
                 )
                 self._leases.own_heartbeats = self._heartbeat_thread
-                self._heartbeats_since = self._clock.monotonic()
+                self._heartbeats_since = self._clock.local.now()
         self._start_keeper()
         if self._closed:  # by another thread or a signal handler, which has missed this thread
             self.close()
@@ -591,7 +594,7 @@ class DistributedAgent(AgentDirectory):
         )
         if (claim := self._holdings.claim_if_renewed_since(recently)) is not None:
             return claim
-        began = time.monotonic()
+        began = self._clock.local.now()
         instance = self._beat.instance
         if self._send_heartbeat().instance != instance:
             raise Denied(
@@ -833,7 +836,7 @@ class DistributedAgent(AgentDirectory):
     def _beat_if_registered(self) -> None:
         with self._mutex:
             if self._registration is not None:
-                began = time.monotonic()
+                began = self._clock.local.now()
                 self._beat = replace(self._beat, count=self._beat.count + 1, at=self._storage.advance())
                 self._holdings.renew(self._beat.at)
                 self._holdings.report_renewal(began)

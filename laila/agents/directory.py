@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterable
 from functools import partial
 from operator import itemgetter
@@ -44,26 +43,27 @@ _waiting_coroutines: set[_Pauses] = set()
 class _Pauses:
     """The pauses of one `wait_result` between its looks at the task. Raises BadValue for a bad timeout."""
 
-    def __init__(self, timeout: float) -> None:
+    def __init__(self, timeout: float, clock: Clock) -> None:
         if not isinstance(timeout, int | float) or not timeout >= 0:
             raise BadValue(f"a timeout must be a non-negative number of seconds, not {timeout!r}")
-        self._end = time.monotonic() + timeout
+        self._clock = clock
+        self._end = clock.now() + timeout
         self._polls = poll_pauses()
 
     def are_over(self) -> bool:
-        return time.monotonic() >= self._end
+        return self._clock.now() >= self._end
 
     def next_poll(self) -> float:
         return self._within_timeout(next(self._polls))
 
     def wait(self, wait: Wait, seconds: float) -> None:
         """Return after a change, after these seconds, or at the timeout."""
-        end = time.monotonic() + self._within_timeout(seconds)
-        while (left := end - time.monotonic()) > 0 and not wait(left):
+        end = self._clock.now() + self._within_timeout(seconds)
+        while (left := end - self._clock.now()) > 0 and not wait(left):
             pass
 
     def _within_timeout(self, seconds: float) -> float:
-        return max(0.0, min(seconds, self._end - time.monotonic()))
+        return max(0.0, min(seconds, self._end - self._clock.now()))
 
 
 class AgentDirectory(Closable):
@@ -111,7 +111,7 @@ class AgentDirectory(Closable):
             else None
         )
         self._leases = Leases(storage)
-        self._tasks = Tasks(storage.logs, storage.signatures, self._leases.alive, self._clock.now)
+        self._tasks = Tasks(storage.logs, storage.signatures, self._leases.alive, self._clock)
 
     def close(self) -> None:
         """Close the connections to a pool. Idempotent."""
@@ -256,7 +256,7 @@ class AgentDirectory(Closable):
         return result
 
     def _pauses(self, timeout: float | None) -> _Pauses:
-        return _Pauses(self.timeout if timeout is None else timeout)
+        return _Pauses(self.timeout if timeout is None else timeout, self._clock.local)
 
     def _next_change(self, task_id: str) -> tuple[Wait, float]:
         """Return the function that waits for a change of a task without a usable result, and for how many seconds.

@@ -24,7 +24,6 @@ from __future__ import annotations
 import contextlib
 import math
 import threading
-import time
 import uuid
 from collections.abc import Callable, Collection, Container, Iterator, Mapping
 from dataclasses import replace
@@ -36,6 +35,7 @@ from laila.agents.records import Claim, Failure
 from laila.agents.storage import AgentStorage
 from laila.agents.task_logs import Wait
 from laila.errors import LailaError
+from laila.system.clock import SYSTEM
 from laila.system.forks import connected, unlocked_in_child
 
 MAX_EXPIRIES = 64
@@ -84,7 +84,7 @@ class Leases:
         age = (now - beat.at) / 1000
         if age < expiry:
             return beat.at + math.ceil(expiry * 1000)
-        if (rest := self.watching_since + expiry - self._clock.monotonic()) > 0:
+        if (rest := self.watching_since + expiry - self._clock.local.now()) > 0:
             return now + math.ceil(rest * 1000)
         if self._leases.written_within(name, expiry) or self._is_excused(name, age, expiry):
             return now + math.ceil(expiry * 1000 / _LOOKS_PER_EXPIRY)
@@ -166,6 +166,7 @@ class Holdings:
         self._changing: list[str] = []
         self._changing_mutex = unlocked_in_child(threading.RLock())
         self._stored = storage.leases
+        self._clock = storage.clock
         self._is_remote = storage.is_remote
         self._mutex = unlocked_in_child(threading.RLock())
         self._claim: Claim | None = None
@@ -193,9 +194,9 @@ class Holdings:
 
     def await_changes(self, timeout: float) -> None:
         """Wait up to `timeout` seconds until no task is being claimed or released."""
-        end = time.monotonic() + timeout
-        while self._changing and time.monotonic() < end:
-            time.sleep(0.01)
+        end = SYSTEM.now() + timeout
+        while self._changing and SYSTEM.now() < end:
+            SYSTEM.sleep(0.01)
 
     def claim_if_renewed_since(self, at: float) -> Claim | None:
         """The claim that names the lease, if that has a heartbeat from this time or later. Raises StorageError."""
@@ -220,6 +221,8 @@ class Holdings:
 
     def report_renewal(self, began: float) -> None:
         """Tell the keeper that the lease has a heartbeat from this monotonic time or later."""
+        if not self._clock.is_real:  # another process cannot follow a replaced clock
+            return
         with self._mutex:
             if (claim := self._claim) is not None and (renewal := self._stored.renewal(_name(claim))):
                 self.keeper.report(began, renewal)

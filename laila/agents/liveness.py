@@ -30,7 +30,6 @@ import os
 import re
 import tempfile
 import threading
-import time
 import weakref
 import zlib
 from collections.abc import Callable
@@ -63,8 +62,9 @@ class AgentClock:
 
     def __init__(self, seconds: Callable[[], float], clock: Clock) -> None:
         self._seconds = seconds
+        self.local = clock
+        """This process's own clock, which times its waits."""
         self.wall = clock.wall
-        self.monotonic = clock.now
         self.is_real = clock is SYSTEM
 
     def now(self) -> int:
@@ -86,7 +86,6 @@ class VolumeClock(AgentClock):
     def __init__(self, directory: Path, clock: Clock, *, one_clock: bool, root: Path | None = None) -> None:
         self._directory = directory
         self._root = root
-        self._clock = clock
         super().__init__(clock.now, clock)
         self._one_clock = one_clock
         self._mutex = unlocked_in_child(threading.RLock())  # a signal handler may close the agent
@@ -116,7 +115,7 @@ class VolumeClock(AgentClock):
         with self._mutex:
             top = self._highest()
             self._listed = top
-            now = self._clock.now()
+            now = self.local.now()
             if self._first:
                 self._first = False
                 self._highest_seen = top
@@ -138,7 +137,7 @@ class VolumeClock(AgentClock):
     def now(self) -> int:
         """The current time in milliseconds, without reading the volume."""
         with self._mutex:
-            return 0 if self._first else self._value_at(self._clock.now())
+            return 0 if self._first else self._value_at(self.local.now())
 
     @property
     def missing(self) -> bool:
@@ -148,7 +147,7 @@ class VolumeClock(AgentClock):
     def advance_to(self, value: int) -> None:
         """Advance the clock to a value found in a heartbeat, since the file for that value may have been removed."""
         with self._mutex:
-            now = self._clock.now()
+            now = self.local.now()
             if MAX_TIME >= value > self._value_at(now):
                 self._base = value
                 self._since = now
@@ -182,9 +181,9 @@ class VolumeClock(AgentClock):
             stopped_for = self._unconfirmed
         if stopped_for is None or 0 <= stopped_for <= expiry * 1000:
             return False
-        end = time.monotonic() + (expiry / 2 if stopped_for > 0 else expiry)
-        while time.monotonic() < end:
-            time.sleep(_POLL_INTERVAL)
+        end = self.local.now() + (expiry / 2 if stopped_for > 0 else expiry)
+        while self.local.now() < end:
+            self.local.sleep(_POLL_INTERVAL)
             self.refresh()
             with self._mutex:
                 if self._unconfirmed is None:
@@ -273,16 +272,18 @@ class HeartbeatThread:
     An *outage* is a gap between two successful heartbeats that exceeds the interval by `tolerance` seconds.
     """
 
-    def __init__(self, beat: Callable[[], None], interval: float, tolerance: float, name: str) -> None:
+    def __init__(
+        self, beat: Callable[[], None], interval: float, tolerance: float, name: str, clock: Clock
+    ) -> None:
         self.interval = interval
         self.last_error: LailaError | None = None
+        self._clock = clock
         self._max_gap = interval + tolerance
-        self._succeeded_at = time.monotonic()
+        self._succeeded_at = clock.now()
         self._outage = (-math.inf, -math.inf)
         self._beat = weakref.WeakMethod(beat)
-        self._stop = threading.Event()
-        self._thread = threading.Thread(target=self._run, name=f"laila-heart-{name}", daemon=True)
-        self._thread.start()
+        self._stop = clock.event()
+        self._thread = clock.start(self._run, f"laila-heart-{name}")
 
     @property
     def running(self) -> bool:
@@ -290,7 +291,7 @@ class HeartbeatThread:
 
     def outage_age(self, within: float) -> float | None:
         """Return the seconds since an outage began, if it continues or has ended `within` this many seconds."""
-        now = time.monotonic()
+        now = self._clock.now()
         if (gap := now - self._succeeded_at) > self._max_gap:
             return gap if self.running else None
         began, ended = self._outage
@@ -309,7 +310,7 @@ class HeartbeatThread:
                 return
             try:
                 beat()
-                if (now := time.monotonic()) - self._succeeded_at > self._max_gap:
+                if (now := self._clock.now()) - self._succeeded_at > self._max_gap:
                     self._outage = (self._succeeded_at, now)
                 self._succeeded_at = now
                 self.last_error = None
@@ -376,7 +377,7 @@ class Heartbeat:
         flags = os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK | os.O_NOFOLLOW
         for attempt in range(_ATTEMPTS):
             if attempt:
-                time.sleep(0.002)
+                SYSTEM.sleep(0.002)
             try:
                 with reported_unless_missing(f"read {path}"), closing(os.open(path, flags)) as file:
                     data = os.read(file, _PAGE)

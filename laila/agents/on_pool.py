@@ -24,7 +24,6 @@ import contextlib
 import logging
 import math
 import os
-import time
 from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
@@ -75,7 +74,7 @@ class PoolStorage(AgentStorage):
         self.clock = AgentClock(table.clock.recent if clock is SYSTEM else clock.now, clock)
         self.beats = _HeartbeatRows(table, self.clock, "beats")
         self.leases = _HeartbeatRows(table, self.clock, _LEASES, opener)
-        self.logs = _TaskRows(table)
+        self.logs = _TaskRows(table, clock)
 
     def require(self) -> None:
         """Do nothing, because each request reports by itself that the pool is unreachable."""
@@ -231,8 +230,9 @@ class _TaskRows(TaskLogs):
     What it remembers only saves requests: a write that rests on a wrong guess fails its condition.
     """
 
-    def __init__(self, table: Table) -> None:
+    def __init__(self, table: Table, clock: Clock) -> None:
         self._table = table
+        self._clock = clock
         self._new: set[str] = set()
         """The tasks of the last survey that had no row."""
         self._taken: set[str] = set()
@@ -254,9 +254,9 @@ class _TaskRows(TaskLogs):
         return status_bytes
 
     def _status_bytes(self, task_ids: Collection[str]) -> dict[str, int]:
-        began = time.monotonic()
+        began = self._clock.now()
         status_bytes = self._table.status_bytes([f"{TASKS}/{task_id}" for task_id in task_ids])
-        self._seconds_until_survey = (time.monotonic() - began) / _SURVEY_FACTOR
+        self._seconds_until_survey = (self._clock.now() - began) / _SURVEY_FACTOR
         return {
             task_id: status_byte
             for task_id, status_byte in zip(task_ids, status_bytes, strict=True)
@@ -298,7 +298,7 @@ class _TaskRows(TaskLogs):
     def append(
         self, task_id: str, log: Sequence[Record], data: bytes, *, reused: bool = False, status_byte: int = 0
     ) -> Record | None:
-        began = time.monotonic()
+        began = self._clock.now()
         value = msgspec.msgpack.encode([*(record.data for record in log), data])
         summary = bytes([status_byte]) + os.urandom(8)  # two threads of one agent make equal claims
         self._claimed.pop(task_id, None)
@@ -308,7 +308,7 @@ class _TaskRows(TaskLogs):
             return None  # the caller reads the log again, and recognizes its own record
         if version is None:
             if not log and self._has_many_new_tasks:
-                self._lost_race(task_id, time.monotonic() - began)
+                self._lost_race(task_id, self._clock.now() - began)
             return None
         written = self._log(task_id, StoredRow(version, summary, value))
         if reused and not log:

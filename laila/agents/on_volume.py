@@ -33,7 +33,7 @@ class VolumeStorage(AgentStorage):
         self.clock = VolumeClock(files.clock, clock, one_clock=files.mount.one_kernel, root=files.root)
         self.beats = _HeartbeatFiles(files, self.clock, files.agents, BEAT_SUFFIX)
         self.leases = _HeartbeatFiles(files, self.clock, files.leases, "")
-        self.logs = VolumeTaskLogs(files)
+        self.logs = VolumeTaskLogs(files, clock)
 
     def require(self) -> None:
         self.files.require()
@@ -97,7 +97,7 @@ class _HeartbeatFiles:
         return list(map(self.read, names))
 
     def next_change(self, name: str) -> Wait:
-        return polling(partial(self.read, name), patient=True)
+        return polling(partial(self.read, name), self.clock.local, patient=True)
 
     def write(self, name: str, beat: Heartbeat) -> None:
         if not self.directory.is_dir():

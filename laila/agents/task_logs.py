@@ -20,7 +20,6 @@ import contextlib
 import hashlib
 import itertools
 import os
-import time
 import zlib
 from abc import ABC, abstractmethod
 from collections import deque
@@ -32,6 +31,7 @@ from laila.agents.recent_results import RecentResults, record_result
 from laila.agents.signed_files import REUSED_SUFFIX, AgentFiles, FencedHold
 from laila.errors import ArtifactError, LockUnavailable, StorageError
 from laila.stores.shared.store_directory import SUFFIX, names_in
+from laila.system.clock import Clock
 from laila.system.files.durable_files import reported, sync_directory
 from laila.system.files.reserve import is_full
 from laila.system.files.revalidation import SMB
@@ -58,13 +58,13 @@ def poll_pauses(first: float = _FIRST_POLL) -> Iterator[float]:
         pause = min(pause * _POLL_FACTOR, _MAX_POLL)
 
 
-def polling(read: Callable[[], object], *, patient: bool) -> Wait:
+def polling(read: Callable[[], object], clock: Clock, *, patient: bool) -> Wait:
     """Return a function that waits until `read` returns something else than now."""
     before = read()
     pauses = poll_pauses(_FIRST_PATIENT_POLL if patient else _FIRST_POLL)
 
     def wait(seconds: float) -> bool:
-        time.sleep(max(0.0, min(next(pauses), seconds)))
+        clock.sleep(max(0.0, min(next(pauses), seconds)))
         return read() != before
 
     return wait
@@ -156,8 +156,9 @@ class VolumeTaskLogs(TaskLogs):
     Paths are strings where files are read, because building a Path takes longer than reading a record.
     """
 
-    def __init__(self, files: AgentFiles) -> None:
+    def __init__(self, files: AgentFiles, clock: Clock) -> None:
         self._files = files
+        self._clock = clock
         self._logs = str(files.logs)
         self._results = str(files.results)
         self._sources = deque[Path]()
@@ -202,7 +203,7 @@ class VolumeTaskLogs(TaskLogs):
                 os.close(os.open(self._results, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC))
             return list(self.read(task_id)), self.public_result(task_id)
 
-        return polling(records, patient=patient)
+        return polling(records, self._clock, patient=patient)
 
     def announce_result(self, task_id: str, status_byte: int) -> None:
         if self._files.mount.one_kernel:

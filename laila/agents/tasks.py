@@ -30,7 +30,6 @@ import contextlib
 import json
 import logging
 import math
-import time
 from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import datetime
@@ -39,6 +38,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from laila.agents.leases import LiveLease
+from laila.agents.liveness import AgentClock
 from laila.agents.records import CLAIM, RESULT, Claim, Failure, Result, ends_other_claim
 from laila.agents.signatures import Signatures, is_labeled, status_of
 from laila.agents.task_logs import Record, TaskLogs
@@ -182,7 +182,7 @@ class Task:
 class Tasks:
     """The tasks in one storage. The caller has checked their names. Thread-safe.
 
-    `alive` returns the live leases of some claims (`Leases.alive`). `now` returns milliseconds.
+    `alive` returns the live leases of some claims (`Leases.alive`).
     """
 
     def __init__(
@@ -190,12 +190,12 @@ class Tasks:
         logs: TaskLogs,
         signatures: Signatures,
         alive: Callable[[Collection[Claim]], Mapping[str, LiveLease]],
-        now: Callable[[], int],
+        clock: AgentClock,
     ) -> None:
         self._logs = logs
         self._signatures = signatures
         self._alive = alive
-        self._now = now
+        self._clock = clock
         self._seen_working: dict[str, tuple[Claim, int]] = {}
         """For each lease, a trusted claim and when that was last seen on a running task."""
         self._seen_running: dict[str, tuple[int, float]] = {}
@@ -346,14 +346,14 @@ class Tasks:
             lease = alive.get(holder.lease)
             if lease is not None and lease.holds(task.task_id, holder):
                 if holder is task.last_trusted:
-                    self._seen_working[holder.lease] = holder, self._now()
+                    self._seen_working[holder.lease] = holder, self._clock.now()
                 task.held_until = lease.until
                 return Status.RUNNING
             # The holder may have finished between the reads of the log and of the lease. A takeover would notice that
             # by itself, but giving the task up would not.
             is_last_attempt = len(task.failures) + 1 >= holder.max_attempts
             if is_last_attempt and list(self._logs.read(task.task_id)) != task.log:
-                task.held_until = self._now()
+                task.held_until = self._clock.now()
                 return Status.RUNNING
         task.expire_holder()
         if task.other_secret_error is not None:
@@ -367,7 +367,7 @@ class Tasks:
     def pending(self, task_ids: Sequence[str], agent_id: str, leases: Container[str]) -> list[str]:
         """Return the tasks that are open or running."""
         states = self.look(task_ids, agent_id, {})
-        lapses = time.monotonic() + RUNNING_FOR
+        lapses = self._clock.local.now() + RUNNING_FOR
         self._seen_running = {
             task_id: (state.until, lapses)
             for task_id, state in states.items()
@@ -398,7 +398,7 @@ class Tasks:
         for task_id, holder in known.items():
             if (lease := alive.get(holder.lease)) is not None and lease.holds(task_id, holder):
                 if holder.lease in self._seen_working:
-                    self._seen_working[holder.lease] = holder, self._now()
+                    self._seen_working[holder.lease] = holder, self._clock.now()
                 states[task_id] = TaskState(Status.RUNNING, holder, lease.until)
             else:
                 unread.append(task_id)
@@ -421,8 +421,8 @@ class Tasks:
         """Return True, once, if another process is known to have claimed a task, so that a claim would be in vain."""
         if (
             (seen := self._seen_running.pop(task_id, None))
-            and self._now() < seen[0]
-            and time.monotonic() < seen[1]
+            and self._clock.now() < seen[0]
+            and self._clock.local.now() < seen[1]
         ):
             return True
         return self._logs.was_taken(task_id)
@@ -467,7 +467,7 @@ class Tasks:
             if failure.error:
                 doublings = min(len(task.failures), 32)
                 delay = min(failure.retry_delay * 2**doublings, MAX_RETRY_DELAY)
-                release = replace(release, at=self._now(), delay=delay)
+                release = replace(release, at=self._clock.now(), delay=delay)
             if self._append_claim(task, release):
                 return True
         return False
@@ -558,7 +558,7 @@ class Tasks:
         delay = release.delay * 1000
         if agent_id in task.failed_agents:
             delay *= _HEAD_START
-        now = self._now()
+        now = self._clock.now()
         # A release from the future has been restored from another storage, or the clock was set back.
         if abs(now - release.at) < max(delay, 1000 * release.expiry) and now < release.at + delay:
             return release.at + math.ceil(delay)
@@ -578,7 +578,7 @@ class Tasks:
 
     def _forget_former_workers(self) -> None:
         for lease, (claim, seen_at) in self._seen_working.copy().items():
-            if self._now() - seen_at > claim.expiry * 1000:
+            if self._clock.now() - seen_at > claim.expiry * 1000:
                 self._seen_working.pop(lease, None)
 
     def _readings(self, task_id: str, *, claimed: bool = False) -> Iterator[Task]:

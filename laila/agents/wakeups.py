@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import contextvars
 import threading
-import time
 from collections import deque
 from collections.abc import Callable, Iterator
+from functools import partial
 
 from laila.agents.task_logs import Wait
 from laila.errors import Closed, LailaError
+from laila.system.clock import Clock
 from laila.system.forks import unlocked_in_child
 
 _MAX_WAIT = 60.0
@@ -24,7 +25,8 @@ class Watch:
     before it reads the storage misses no change, and one that never sleeps costs no thread.
     """
 
-    def __init__(self, next_change: Callable[[], Wait]) -> None:
+    def __init__(self, next_change: Callable[[], Wait], clock: Clock) -> None:
+        self._clock = clock
         self._next_change = next_change
         self._mutex = unlocked_in_child(threading.Lock())
         self._listeners: set[Callable[[], None]] = set()
@@ -50,10 +52,7 @@ class Watch:
             if self._wait is None:
                 return False
             if self._thread is None or not self._thread.is_alive():  # a forked child has no threads
-                self._thread = threading.Thread(
-                    target=self._follow, args=(self._wait,), name="laila-worker-watch", daemon=True
-                )
-                self._thread.start()
+                self._thread = self._clock.start(partial(self._follow, self._wait), "laila-worker-watch")
             return True
 
     def _follow(self, wait: Wait) -> None:
@@ -66,7 +65,7 @@ class Watch:
         except Closed:
             pass
         except LailaError:  # the listeners read the storage, and meet the error themselves if it lasts
-            time.sleep(_PAUSE_AFTER_ERROR)
+            self._clock.sleep(_PAUSE_AFTER_ERROR)
         with self._mutex:
             self._wait = None
             self._thread = None
@@ -92,11 +91,9 @@ class NameSource:
         self._has_ended = False
         self._is_stopped = False
 
-    def start(self) -> None:
+    def start(self, clock: Clock) -> None:
         context = contextvars.copy_context()  # it has the caller's active policy
-        threading.Thread(
-            target=context.run, args=(self._read,), name="laila-worker-tasks", daemon=True
-        ).start()
+        clock.start(partial(context.run, self._read), "laila-worker-tasks")
 
     def stop(self) -> None:
         """Take no further name from the iterator. One that it is about to yield is dropped."""

@@ -24,12 +24,11 @@ import logging
 import os
 import random
 import signal
-import time
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass
 from functools import partial
-from queue import Empty, SimpleQueue
+from queue import Empty
 from typing import Any, NamedTuple, TypeVar
 
 from laila.agents.leases import Holdings
@@ -114,9 +113,10 @@ class Worker:
 
     def __init__(self, agent: AgentParts, function: Work, tasks: Iterable[str], retry_delay: float) -> None:
         self._agent = agent
+        self._clock = agent.storage.clock.local
         self._function = function
         self._retry_delay = retry_delay
-        self._wakeups = SimpleQueue[None]()
+        self._wakeups = self._clock.queue()
         self._random = random.Random()  # noqa: S311  # it only spreads the workers
         self._pending: dict[str, Claim | None] = {}
         """The tasks that have not ended, in their order, each with its holder at the last look."""
@@ -189,12 +189,12 @@ class Worker:
         self._recently_finished = self._agent.tasks.follow_finished()
         self._agent.releases.add(self._on_release)
         if self._source is not None:
-            self._source.start()
+            self._source.start(self._clock)
 
     def _step(self) -> bool:
         """Do the next thing, and return whether there is more to do."""
         self._check_stop()
-        if time.monotonic() >= self._look_time():
+        if self._clock.now() >= self._look_time():
             self._read(self._look_at_all)
         elif self._open:
             self._attempt_next()
@@ -253,11 +253,11 @@ class Worker:
         self._next_look = 0.0  # so that a look which fails is repeated
         agent.releases.arm()
         if self._source is not None:
-            settled_at = time.monotonic() - agent.expiry
+            settled_at = self._clock.now() - agent.expiry
             self._confirm(sum(published.published_at < settled_at for published in self._unconfirmed))
         self._open = []
-        self._next_look = min(self._look(list(self._pending)), time.monotonic() + agent.expiry)
-        self._looked_at = time.monotonic()
+        self._next_look = min(self._look(list(self._pending)), self._clock.now() + agent.expiry)
+        self._looked_at = self._clock.now()
         if self._source is not None and (not self._source.has_names or self._newest in self._pending):
             self._set_horizon(min(began_at, self._unconfirmed[0].began_at) if self._unconfirmed else began_at)
 
@@ -279,8 +279,8 @@ class Worker:
                 self._pending[task_id] = state.holder
                 seconds = min(seconds, (state.until - now) / 1000)
         self._position = len(self._open) - 1
-        self._next_look = min(self._next_look, time.monotonic() + seconds)
-        return time.monotonic() + seconds
+        self._next_look = min(self._next_look, self._clock.now() + seconds)
+        return self._clock.now() + seconds
 
     def _is_own_leftover(self, task_id: str, state: TaskState) -> bool:
         """Whether a task has a claim of this process, but nobody here works on it."""
@@ -393,7 +393,7 @@ class Worker:
             raise
         if is_published:
             self._published += 1
-            self._unconfirmed.append(_Published(task_id, began_at, time.monotonic()))
+            self._unconfirmed.append(_Published(task_id, began_at, self._clock.now()))
             self._end(task_id, Status.FINISHED)
 
     def _publish(self, task_id: str, result: Mapping[str, Any]) -> bool:
@@ -434,7 +434,7 @@ class Worker:
             self._agent.start_keeper()  # so that the first task need not wait for it
         elif self._watched is None:
             task_id = self._random.choice(list(self._pending))
-            watch = Watch(partial(self._agent.storage.logs.next_change, task_id, patient=True))
+            watch = Watch(partial(self._agent.storage.logs.next_change, task_id, patient=True), self._clock)
             watch.arm()
             watch.add(self._on_change)
             self._watched = task_id, watch
@@ -447,7 +447,7 @@ class Worker:
         if self._pending and not self._agent.releases.start():
             self._has_release = True
         self._draw("waiting for other workers or a retry" if self._pending else "waiting for tasks", now=True)
-        self._sleep(self._look_time() - time.monotonic())
+        self._sleep(self._look_time() - self._clock.now())
 
     def _unwatch(self) -> None:
         if self._watched is not None:
@@ -531,9 +531,9 @@ class Worker:
         log.warning(message, *arguments)
 
     def _draw(self, activity: str, *, now: bool = False) -> None:
-        if self._line is None or (not now and time.monotonic() < self._drawn_at + _DRAW_INTERVAL):
+        if self._line is None or (not now and self._clock.now() < self._drawn_at + _DRAW_INTERVAL):
             return
-        self._drawn_at = time.monotonic()
+        self._drawn_at = self._clock.now()
         ended = self._finished + self._failed
         share = ended / (ended + len(self._pending)) if self._source is None else None
         counts = f"{self._finished:,} finished, {self._failed:,} failed, {len(self._pending):,} to go"

@@ -14,6 +14,7 @@ from typing import Literal
 
 import msgspec
 
+from laila.agents.liveness import AgentClock
 from laila.agents.records import Claim, Failure
 from laila.agents.signatures import Signatures
 from laila.agents.task_logs import Record
@@ -38,6 +39,7 @@ from laila.pools.base import Pool
 from laila.pools.ids import INDEX, NAMED_ID, NAMED_VERSION, split_reference
 from laila.stores import rows
 from laila.system.buffers import same
+from laila.system.clock import SYSTEM
 from laila.system.keyring import Keyring
 
 OnConflict = Literal["fail", "keep", "overwrite"]
@@ -293,7 +295,7 @@ class _Restore:
                 logs.make_public(task_id, written, None)
         if lacking and isinstance(claim := lacking[-1].content, Claim):
             # Its process may be alive, and have ended this claim long ago.
-            tasks = Tasks(logs, self._signatures, lambda claims: {}, lambda: 0)
+            tasks = Tasks(logs, self._signatures, lambda claims: {}, AgentClock(lambda: 0, SYSTEM))
             tasks.release(task_id, [claim.lease], Failure())
         logs.sync(task_id)
         return True

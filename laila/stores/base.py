@@ -17,6 +17,7 @@ from laila.artifacts import Artifact, Version
 from laila.artifacts.artifact import require_artifact
 from laila.errors import ArtifactNotFound, BadValue
 from laila.locks.callers import in_thread
+from laila.system.clock import SYSTEM
 from laila.system.closable import Closable
 from laila.system.name_rules import check_name
 
@@ -58,6 +59,7 @@ class Store(Closable):
     """
 
     _engine: Engine
+    _clock = SYSTEM
 
     def save(self, name: str, artifact: Artifact, *, exclusive: bool = False) -> Version:
         """Save an artifact durably as the next version of `name`, and return that version.

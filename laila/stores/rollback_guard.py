@@ -19,7 +19,6 @@ import re
 import secrets
 import shutil
 import threading
-import time
 import zlib
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
@@ -27,6 +26,7 @@ from pathlib import Path
 
 from laila.artifacts import Artifact, create_maif
 from laila.errors import RolledBack, StorageError
+from laila.system.clock import SYSTEM
 from laila.system.display.store_argument import StoreArgument
 from laila.system.files.durable_files import reported, storage_error
 from laila.system.forks import unlocked_in_child
@@ -157,7 +157,7 @@ class RollbackGuard:
     def restore_record(self) -> Artifact:
         """Return an unsigned record that a backup has been restored."""
         # The backup has brought an older record back too, so only the time exceeds the numbers that readers know.
-        sequence = max(self.last_restore(), time.time_ns() // 1000)
+        sequence = max(self.last_restore(), int(SYSTEM.wall() * 1e6))
         record = create_maif(RESTORED)
         record.add_text("older versions were put back on purpose", title="Restored")
         record.name_as(RESTORED, sequence=sequence + 1)

@@ -11,6 +11,7 @@ import pytest
 
 from laila.agents import DistributedAgent
 from tests.agents.support import Nodes
+from tests.support.clock import ManualClock
 from tests.support.signers import own_state  # noqa: F401  # a fixture
 
 
@@ -31,8 +32,18 @@ def shared(tmp_path: Path) -> Path:
 
 
 @pytest.fixture
-def make(shared: Path) -> Iterator[Callable[..., DistributedAgent]]:
-    """Makes agents in `shared`, or elsewhere; closes them in the end. None expires on a slow machine by default."""
+def clock() -> Iterator[ManualClock]:
+    clock = ManualClock()
+    yield clock
+    clock.advance(1)  # the threads that have polled a volume for a worker end after their last pause
+
+
+@pytest.fixture
+def make(shared: Path, clock: ManualClock) -> Iterator[Callable[..., DistributedAgent]]:
+    """Makes agents in `shared`, or elsewhere; closes them in the end. None expires on a slow machine by default.
+
+    It requires `clock`, so that this outlives the agents that are given it.
+    """
     with contextlib.ExitStack() as stack:
 
         def make_one(agent_id: str, path: Path | None = None, **options: Any) -> DistributedAgent:

@@ -6,7 +6,6 @@ import itertools
 import os
 import shutil
 import sys
-import time
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import replace
@@ -47,11 +46,6 @@ def any_volume(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) 
 
 
 @pytest.fixture
-def clock() -> ManualClock:
-    return ManualClock()
-
-
-@pytest.fixture
 def start(make: Make, clock: ManualClock) -> Make:
     """Registers an agent of one cluster, with a new key each time."""
     secret = new_secret()
@@ -65,7 +59,7 @@ def start(make: Make, clock: ManualClock) -> Make:
 
 
 @pytest.mark.usefixtures("any_volume")
-def test_the_loop_survives_bad_tasks(start: Make) -> None:
+def test_the_loop_survives_bad_tasks(start: Make, clock: ManualClock) -> None:
     runs = Counter[str]()
 
     def work(task: str) -> dict[str, Any]:
@@ -73,7 +67,7 @@ def test_the_loop_survives_bad_tasks(start: Make) -> None:
         return {"mean": numpy.float32(task)}
 
     worker = start("worker", max_attempts=2)
-    worker.run(work, ["raises", "nan", "0.5"], retry_delay=0)
+    clock.run(lambda: worker.run(work, ["raises", "nan", "0.5"]))
     assert runs == {"raises": 2, "nan": 2, "0.5": 1}
     assert task_statuses(worker) == {"raises": "failed", "nan": "failed", "0.5": "finished"}
 
@@ -142,14 +136,15 @@ def test_work_under_another_secret_is_neither_repeated_nor_removed(
 
 
 def test_readers_get_the_result_that_replaces_a_strangers(
-    start: Make, make: Make, shared: Path, monkeypatch: pytest.MonkeyPatch
+    start: Make, make: Make, shared: Path, clock: ManualClock
 ) -> None:
     make("stranger").publish_result("task", {})
     worker = start("worker")
     assert worker.claim_task("task")
-    with monkeypatch.context() as patch:
-        patch.setattr(time, "sleep", lambda _: worker.publish_result("task", {}))
-        assert worker.wait_result("task", 3600)["agent_id"] == "worker"
+    waiting = clock.submit(lambda: worker.wait_result("task"))
+    worker.publish_result("task", {})
+    clock.advance(1)
+    assert waiting.result(0)["agent_id"] == "worker"
     assert seed_class()("seed", str(shared)).get_result("task")["agent_id"] == "worker"
     assert worker.remove_tasks("finished", older_than=0) == ["task"]
 

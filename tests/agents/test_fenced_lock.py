@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -61,19 +60,16 @@ def test_a_lost_lock(files: AgentFiles, tmp_path: Path) -> None:
             turn.check(tmp_path / "x.maif")
 
 
-@pytest.mark.real
 def test_waiting_for_a_turn(files: AgentFiles, tmp_path: Path) -> None:
     """Ends after the timeout; `try_lock` does not wait."""
     with FlockService(tmp_path) as other:
         with other.lock("agent_states").hold(5):
-            hurried = opened(tmp_path, 0.1)
+            hurried = opened(tmp_path, 0)
             with pytest.raises(LockTimeout):
                 hurried.lock("a test", tmp_path / "x.maif")
             hurried.locking.close()
             assert files.try_lock("a test", tmp_path / "x.maif") is None
-        for _ in range(1000):  # who waited above may get it first, and gives it back
-            if turn := files.try_lock("a test", tmp_path / "x.maif"):
-                with turn:
-                    return
-            time.sleep(0.02)
-    raise AssertionError("the lock is free, and nobody gets it")
+        turn = files.try_lock("a test", tmp_path / "x.maif")
+        assert turn is not None
+        with turn:
+            pass

@@ -39,6 +39,7 @@ from laila.system.secret import new_secret
 from tests.agents.support import Nodes, flip, ids, mounts, seed_class
 from tests.stores.shared.child import at_once, run
 from tests.stores.shared.mounts import mounted
+from tests.support.clock import ManualClock
 from tests.support.waiting import wait_until
 
 Make = Callable[..., DistributedAgent]
@@ -176,12 +177,14 @@ def test_a_name_is_free_after_deregistering(make: Make, nodes: Nodes) -> None:
     assert statuses(second) == {"worker-1": "active"}
 
 
-def test_a_name_is_free_after_expiry(make: Make, nodes: Nodes) -> None:
+def test_a_name_is_free_after_expiry(make: Make, nodes: Nodes, clock: ManualClock) -> None:
     """An agent that stopped beating loses its name to who registers next, and learns that when it comes back."""
-    first = make("worker-1", expiry=0.3, **nodes.options(0))
+    first = make("worker-1", clock=clock, **nodes.options(0))
     first.register()
-    second = make("worker-1", **nodes.options(1))
-    wait_until(lambda: statuses(second) == {"worker-1": "expired"}, "expiry")
+    second = make("worker-1", clock=clock, **nodes.options(1))
+    assert statuses(second) == {"worker-1": "active"}
+    clock.advance(4000)
+    assert statuses(second) == {"worker-1": "expired"}
     second.register()
     with pytest.raises(Denied, match="took over the id"):
         first.heartbeat()
@@ -218,7 +221,7 @@ def test_overtaken_while_moving_a_stranger_away(
 
     def and_then_somebody_registers(*arguments: Any) -> None:
         set_aside(*arguments)
-        make("worker-1", timeout=0.1, **nodes.options(1))._registry.register(
+        make("worker-1", timeout=0, **nodes.options(1))._registry.register(
             Registration("worker-1", "now", expiry=30.0, at=1)
         )
 
@@ -352,17 +355,14 @@ def test_lock_held_by_somebody_else(make: Make, shared: Path) -> None:
     """A new agent is registered for all of ours; that the summary cannot be written is said, with who holds it."""
     make("worker-1").register()
     with FlockService(shared) as service, service.lock("agent_states").hold(5, purpose="a long look"):
-        agent = make("worker-2", timeout=0.2)
+        agent = make("worker-2", timeout=0)
         with pytest.raises(LockTimeout, match="a long look"):
             agent.register()
         assert ids(make("reader").get_active_agents()) == ["worker-1", "worker-2"]
         assert ids(seed_class()("r", str(shared)).get_active_agents()) == ["worker-1"]
-
-    def taken_in() -> bool:  # the waiter that gave up may still get the lock for an instant
+    for _ in range(2):  # a heartbeat takes in only what the one before has seen waiting
         agent.heartbeat()
-        return ids(seed_class()("r", str(shared)).get_active_agents()) == ["worker-1", "worker-2"]
-
-    wait_until(taken_in, "the second agent in the summary")
+    assert ids(seed_class()("r", str(shared)).get_active_agents()) == ["worker-1", "worker-2"]
 
 
 def test_locks_by_address(make: Make, shared: Path, tmp_path: Path) -> None:

@@ -7,8 +7,8 @@ import errno
 import os
 import shutil
 import threading
-import time
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -17,6 +17,7 @@ import pytest
 
 from laila.agents import DistributedAgent
 from laila.agents.signed_files import MAX_FILE
+from laila.agents.task_logs import VolumeTaskLogs
 from laila.artifacts import TrustSet, create_maif
 from laila.errors import (
     AlreadyPublished,
@@ -32,9 +33,11 @@ from laila.errors import (
     UntrustedSigner,
 )
 from laila.system.identity import Identity
-from tests.agents.support import Nodes, flip, mounts, seed_class
-from tests.stores.shared.child import Child, at_once, run
+from tests.agents.support import WAIT_TIMEOUT, Nodes, counted, flip, mounts, seed_class
+from tests.stores.shared.child import at_once, run
 from tests.stores.shared.mounts import with_mounts
+from tests.support.clock import ManualClock
+from tests.support.waiting import wait_until
 
 Make = Callable[..., DistributedAgent]
 
@@ -394,8 +397,11 @@ def test_permission_denied(make: Make, shared: Path) -> None:
     output = run(
         """
 import ctypes, sys
+from functools import partial
 from pathlib import Path
 from laila.agents.directory import AgentDirectory
+from laila.agents.task_logs import VolumeTaskLogs
+from tests.support.waiting import wait_until
 from laila.artifacts import TrustSet
 from laila.errors import StorageError
 directory = AgentDirectory(sys.argv[1], TrustSet())
@@ -416,29 +422,23 @@ except StorageError as error:
     assert output == "EACCES\n"
 
 
-@pytest.mark.real
-def test_waiting_for_another_process(make: Make, shared: Path) -> None:
-    """Returns what appears while it waits."""
-    code = """
-import sys, time
-from laila.agents import DistributedAgent
-agent = DistributedAgent("worker-1", sys.argv[1])
-print("ready", flush=True); sys.stdin.readline(); time.sleep(0.5)
-agent.publish_result("task-1", {"n": 1})
-"""
-    with Child(code, shared) as child:
-        assert child.hear() == "ready"
-        child.say()
-        assert make("reader").wait_result("task-1", 30)["result"] == {"n": 1}
-        child.end()
+def test_waiting_for_another_agent(make: Make, clock: ManualClock) -> None:
+    """Returns what appears while it waits, within a quarter of a second."""
+    outcome = clock.submit(partial(make("reader", clock=clock).wait_result, "task-1"))
+    clock.advance(10)
+    make("worker-1").publish_result("task-1", {"n": 1})
+    clock.advance(0.25)
+    assert outcome.result(0)["result"] == {"n": 1}
 
 
-def test_waiting_ends(make: Make) -> None:
+def test_waiting_ends(make: Make, clock: ManualClock) -> None:
     """With an error that says on what it waited; with the agent's own timeout when none is given."""
-    with pytest.raises(DeadlineExceeded, match="a result of task 'task-1'"):
-        make("reader").wait_result("task-1", 0.1)
-    with pytest.raises(DeadlineExceeded, match="0.2 s"):
-        make("impatient", timeout=0.2).wait_result("task-1")
+    reader = make("reader", timeout=7, clock=clock)
+    for timeout, waited in ((3, 3), (None, 7)):
+        began = clock.now()
+        with pytest.raises(DeadlineExceeded, match=f"waited {waited} s for a result of task 'task-1'"):
+            clock.run(partial(reader.wait_result, "task-1", timeout))
+        assert clock.now() - began == pytest.approx(waited)
     with pytest.raises(DeadlineExceeded):
         make("reader").wait_result("task-1", 0)
     for timeout in (-1, float("nan"), "x"):
@@ -446,47 +446,34 @@ def test_waiting_ends(make: Make) -> None:
             make("reader").wait_result("task-1", timeout)  # type: ignore[arg-type]  # on purpose
 
 
-def test_waiting_does_not_hammer(make: Make, shared: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """In a second and a half some twenty looks, and none after half a second without."""
-    polls: list[float] = []
-    agent = make("reader")
-    logs = agent._storage.logs
-    read = logs.read
-    monkeypatch.setattr(logs, "read", lambda task: (polls.append(time.monotonic()), read(task))[1])
+def test_waiting_does_not_hammer(make: Make, clock: ManualClock, monkeypatch: pytest.MonkeyPatch) -> None:
+    """In a second and a half some twenty looks."""
+    calls = counted(monkeypatch, VolumeTaskLogs, "read")
     with pytest.raises(DeadlineExceeded):
-        agent.wait_result("task-1", 1.5)
-    assert 8 <= len(polls) <= 30
+        clock.run(partial(make("reader", clock=clock).wait_result, "task-1", 1.5))
+    assert 15 <= calls["read"] <= 30
 
 
-def test_waiting_in_a_coroutine(make: Make) -> None:
+def test_waiting_in_a_coroutine(make: Make, monkeypatch: pytest.MonkeyPatch) -> None:
     """The event loop goes on, several waits go on at once, and a cancelled one ends."""
     agent, reader = make("worker-1"), make("reader")
-    turns = 0
-
-    async def count() -> None:
-        nonlocal turns
-        while True:
-            turns += 1
-            await asyncio.sleep(0.01)
+    calls = counted(monkeypatch, VolumeTaskLogs, "next_change")
 
     async def everything() -> list[dict[str, Any]]:
-        counting = asyncio.create_task(count())
-        waiting = [asyncio.create_task(reader.wait_result_async(f"task-{n}", 30)) for n in range(5)]
-        cancelled = asyncio.create_task(reader.wait_result_async("never", 30))
-        await asyncio.sleep(0.3)
+        waiting = [asyncio.create_task(reader.wait_result_async(f"task-{n}", 3600)) for n in range(5)]
+        cancelled = asyncio.create_task(reader.wait_result_async("never", 3600))
+        await asyncio.to_thread(wait_until, lambda: calls["next_change"] >= 12)
         for n in range(5):
             await asyncio.to_thread(agent.publish_result, f"task-{n}", {"n": n})
-        found = await asyncio.gather(*waiting)
+        found = await asyncio.wait_for(asyncio.gather(*waiting), WAIT_TIMEOUT)
         cancelled.cancel()
         with pytest.raises(asyncio.CancelledError):
             await cancelled
         with pytest.raises(DeadlineExceeded):
-            await reader.wait_result_async("never", 0.05)
-        counting.cancel()
+            await reader.wait_result_async("never", 0)
         return found
 
     assert [one["result"] for one in asyncio.run(everything())] == [{"n": n} for n in range(5)]
-    assert turns > 10
 
 
 def test_threads_share_an_agent(make: Make) -> None:

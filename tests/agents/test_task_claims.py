@@ -6,10 +6,8 @@ import contextlib
 import hashlib
 import os
 import shutil
-import signal
 import subprocess
 import sys
-import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -30,8 +28,6 @@ from tests.agents.support import WAIT_TIMEOUT, counted, flip, ids, seed_class, t
 from tests.support.clock import ManualClock
 from tests.support.forked import Forked
 
-pytestmark = pytest.mark.real  # agents start a keeper process
-
 Make = Callable[..., DistributedAgent]
 Start = Callable[[str, str], Forked]
 
@@ -47,19 +43,19 @@ with DistributedAgent(*sys.argv[1:], expiry=3600).start_heartbeat() as agent:
             print(task)
             agent.publish_result(task, {})
 """
-STOPS_BEFORE_COMMIT = """
-import os, signal, sys
+WAITS_BEFORE_COMMIT = """
+import os, sys
 from laila import DistributedAgent
 from laila.errors import LockLost
 
-def stop(event, arguments):
-    if event == "os.link" and os.fspath(arguments[1]).endswith("/task.2.maif"):
+def wait(event, arguments):
+    if event == "os.link" and os.fspath(arguments[1]).endswith("/task.2.maif") and os.path.isfile(arguments[0]):
         print("ready", flush=True)
-        os.kill(os.getpid(), signal.SIGSTOP)
+        input()
 
-with DistributedAgent(*sys.argv[1:], expiry=0.3).start_heartbeat() as agent:
+with DistributedAgent(*sys.argv[1:], expiry=3600).start_heartbeat() as agent:
     assert agent.claim_task("task")
-    sys.addaudithook(stop)
+    sys.addaudithook(wait)
     try:
         agent.publish_result("task", {"by": "first"})
     except LockLost as error:
@@ -70,7 +66,7 @@ import os, signal, sys, threading, warnings
 from laila import DistributedAgent
 
 warnings.simplefilter("ignore", DeprecationWarning)  # about forking with threads
-with DistributedAgent(*sys.argv[1:], expiry=0.3).start_heartbeat(0.02) as agent:
+with DistributedAgent(*sys.argv[1:], expiry=3600).start_heartbeat() as agent:
     assert agent.claim_task("parent")
     for task in ("closed", "task"):
         if os.fork() == 0:
@@ -82,6 +78,9 @@ with DistributedAgent(*sys.argv[1:], expiry=0.3).start_heartbeat(0.02) as agent:
             os.kill(os.getpid(), signal.SIGKILL)
         assert os.WIFSIGNALED(os.wait()[1])
     print("ready", flush=True)
+    input()
+    agent.heartbeat()
+    print("alive", flush=True)
     input()
     print(agent.publish_result("parent", {})["status"])
 """
@@ -104,22 +103,22 @@ def start(shared: Path) -> Iterator[Start]:
 
 
 @pytest.fixture
-def holder(make: Make) -> DistributedAgent:
-    agent = make("holder").start_heartbeat()
+def holder(make: Make, clock: ManualClock) -> DistributedAgent:
+    agent = make("holder", clock=clock).start_heartbeat()
     assert agent.claim_task("task")
     return agent
 
 
 @pytest.fixture
-def other(make: Make) -> DistributedAgent:
-    return make("other").start_heartbeat()
+def other(make: Make, clock: ManualClock) -> DistributedAgent:
+    return make("other", clock=clock).start_heartbeat()
 
 
-def take_over(agent: DistributedAgent) -> None:
-    end = time.monotonic() + WAIT_TIMEOUT
-    while not agent.claim_task("task"):
-        assert time.monotonic() < end
-        time.sleep(0.02)
+def take_over(agent: DistributedAgent, clock: ManualClock) -> None:
+    """Let an hour pass for this agent, in which the holder, which has the real clock, sends no heartbeat."""
+    assert not agent.claim_task("task")
+    clock.advance(4000)
+    assert agent.claim_task("task")
 
 
 @pytest.mark.real
@@ -134,9 +133,11 @@ def test_four_workers_run_40_tasks_40_times(other: DistributedAgent, start: Star
 
 
 @pytest.mark.real
-def test_a_killed_workers_task_is_taken_over(other: DistributedAgent, start: Start) -> None:
-    start(STOPS_BEFORE_COMMIT, "first").kill()
-    take_over(other)
+def test_a_killed_workers_task_is_taken_over(
+    other: DistributedAgent, start: Start, clock: ManualClock
+) -> None:
+    start(WAITS_BEFORE_COMMIT, "first").kill()
+    take_over(other, clock)
     other.publish_result("task", {})
     assert ids(other.get_results("task")) == ["other"]
 
@@ -144,18 +145,13 @@ def test_a_killed_workers_task_is_taken_over(other: DistributedAgent, start: Sta
 @pytest.mark.real
 @pytest.mark.parametrize("state", ["claimed", "finished"])
 def test_a_paused_worker_cannot_publish_after_a_takeover(
-    other: DistributedAgent, start: Start, state: str
+    other: DistributedAgent, start: Start, clock: ManualClock, state: str
 ) -> None:
-    first = start(STOPS_BEFORE_COMMIT, "first")
-    take_over(other)
+    first = start(WAITS_BEFORE_COMMIT, "first")
+    take_over(other, clock)
     if state == "finished":
         other.publish_result("task", {"by": "other"})
-    end = time.monotonic() + WAIT_TIMEOUT
-    while first.poll() is None:  # a signal that arrives before it has stopped is lost
-        assert time.monotonic() < end
-        first.send_signal(signal.SIGCONT)
-        time.sleep(0.02)
-    assert f"agent 'other' has {state} it" in first.stdout.read()
+    assert f"agent 'other' has {state} it" in first.communicate("\n", timeout=WAIT_TIMEOUT)[0]
     other.publish_result("task", {"by": "other"})
     assert [found["result"] for found in other.get_results("task")] == [{"by": "other"}]
 
@@ -217,14 +213,21 @@ def test_a_result_without_a_claim_finishes_a_task(other: DistributedAgent) -> No
 
 
 @pytest.mark.real
-def test_a_forked_childs_claims_are_its_own(other: DistributedAgent, start: Start) -> None:
+def test_a_forked_childs_claims_are_its_own(
+    other: DistributedAgent, start: Start, clock: ManualClock
+) -> None:
     parent = start(FORKS, "pool")
-    take_over(other)
-    assert other.claim_task("closed")
+    assert task_statuses(other) == {"closed": "open", "parent": "running", "task": "running"}
+    clock.advance(4000)
+    print(file=parent.stdin, flush=True)
+    assert parent.stdout.readline() == "alive\n"
+    assert [other.claim_task(task) for task in ("closed", "parent", "task")] == [True, False, True]
     assert parent.communicate("\n", timeout=WAIT_TIMEOUT)[0] == "ok\n"
 
 
-def test_a_holder_whose_clock_lags_keeps_its_task(make: Make, other: DistributedAgent, shared: Path) -> None:
+@pytest.mark.real
+def test_a_holder_whose_clock_lags_keeps_its_task(make: Make, shared: Path) -> None:
+    other = make("other").start_heartbeat()
     holder = make("holder")
     holder.register()
     assert holder.claim_task("task")
@@ -232,8 +235,9 @@ def test_a_holder_whose_clock_lags_keeps_its_task(make: Make, other: Distributed
     assert not other.claim_task("task")
 
 
-def test_a_task_whose_workers_die_is_given_up_but_accepts_the_last_result(make: Make) -> None:
-    clock = ManualClock()
+def test_a_task_whose_workers_die_is_given_up_but_accepts_the_last_result(
+    make: Make, clock: ManualClock
+) -> None:
     first, last, idle = (make(name, clock=clock, max_attempts=2) for name in ("first", "last", "idle"))
     for worker in (first, last, idle):
         worker.register()
@@ -249,16 +253,21 @@ def test_a_task_whose_workers_die_is_given_up_but_accepts_the_last_result(make: 
     assert task_statuses(idle) == {"task": "finished"}
 
 
-def test_only_errors_count_as_failed_attempts(make: Make, other: DistributedAgent) -> None:
+def test_only_errors_count_as_failed_attempts(
+    make: Make, other: DistributedAgent, clock: ManualClock
+) -> None:
     for end in (
         lambda agent: agent.release_task("task"),
         DistributedAgent.deregister,
         DistributedAgent.close,
     ):
-        agent = make("worker", max_attempts=1).start_heartbeat()
+        agent = make("worker", max_attempts=1, clock=clock).start_heartbeat()
         assert agent.claim_task("task")
         end(agent)
-    with contextlib.suppress(KeyError), make("worker", max_attempts=1).start_heartbeat() as agent:
+    with (
+        contextlib.suppress(KeyError),
+        make("worker", max_attempts=1, clock=clock).start_heartbeat() as agent,
+    ):
         assert agent.claim_task("task")
         raise KeyError("input")
     assert other.tasks()[0]["failures"] == ["agent 'worker' reported KeyError('input')"]
@@ -298,8 +307,7 @@ def test_another_instance_is_told_which_process_has_the_claim(holder: Distribute
 
 
 @pytest.mark.parametrize("lacks", ["any secret", "the right secret"])
-def test_a_stranger_blocks_no_task(make: Make, lacks: str) -> None:
-    clock = ManualClock()
+def test_a_stranger_blocks_no_task(make: Make, clock: ManualClock, lacks: str) -> None:
     proper = make("proper", secret=new_secret(), clock=clock, max_attempts=2).start_heartbeat()
     secret = None if lacks == "any secret" else new_secret()
     stranger = make("stranger", identity=Identity.ephemeral(), secret=secret, clock=clock, max_attempts=1)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import random
-import threading
 import time
 from pathlib import Path
 
@@ -32,7 +31,7 @@ def test_runs_while_somebody_beats(tmp_path: Path) -> None:
         mine.advance(1.5)
         volume.advance()
     assert volume.refresh() - begin == pytest.approx(15_000, abs=5)
-    assert clock(tmp_path / "clock", ManualClock(77)).refresh() - begin in range(14_990, 15_500)
+    assert clock(tmp_path / "clock", ManualClock(77), one_clock=False).refresh() == volume.refresh()
 
 
 def test_never_ahead_whoever_advances_it(tmp_path: Path) -> None:
@@ -41,9 +40,8 @@ def test_never_ahead_whoever_advances_it(tmp_path: Path) -> None:
         rng = random.Random(seed)  # noqa: S311  # not for secrets
         directory = tmp_path / str(seed)
         clocks = [ManualClock(rng.uniform(0, 1e6)) for _ in range(5)]
-        volumes = [clock(directory, one) for one in clocks]
+        volumes = [clock(directory, one, one_clock=False) for one in clocks]
         begin, passed = volumes[0].advance(), 0.0
-        started = time.monotonic()
         for _ in range(60):
             step = rng.uniform(0, 0.7)
             passed += step
@@ -51,8 +49,7 @@ def test_never_ahead_whoever_advances_it(tmp_path: Path) -> None:
                 one.advance(step)
             rng.choice(volumes).advance()
             top = max(values(directory)) - begin
-            # the first look of each may add what file times say, which here is what the test really takes
-            assert top <= (passed + time.monotonic() - started) * 1000 + 5
+            assert top <= passed * 1000 + 5
         rng.choice(volumes).advance()
         assert volumes[0].refresh() - begin >= passed * 1000 * 0.5
 
@@ -60,7 +57,7 @@ def test_never_ahead_whoever_advances_it(tmp_path: Path) -> None:
 def test_behind_by_no_more_than_the_last_beat(tmp_path: Path) -> None:
     """With two that beat in turns nothing is lost in between."""
     mine, theirs = ManualClock(0), ManualClock(10_000)
-    first, second = clock(tmp_path / "c", mine), clock(tmp_path / "c", theirs)
+    first, second = clock(tmp_path / "c", mine), clock(tmp_path / "c", theirs, one_clock=False)
     begin = first.advance()
     second.refresh()
     for turn in range(20):
@@ -140,28 +137,20 @@ def test_an_old_value_does_not_set_the_clock_back(tmp_path: Path, beats: bool) -
 
 def test_file_times_of_many_clocks_prove_nothing(tmp_path: Path) -> None:
     """Elsewhere they are only a hint: the clock is watched, and when it moves the hint is dropped."""
-    directory, real = tmp_path / "c", ManualClock()
-    beating = clock(directory, real, one_clock=False)
+    directory, mine = tmp_path / "c", ManualClock()
+    beating = clock(directory, mine, one_clock=False)
     beating.advance()
     hours_ago = time.time() - 7200
     for path in directory.iterdir():
         os.utime(path, (hours_ago, hours_ago))
-    reader = clock(directory, ManualClock(), one_clock=False)
+    reader = clock(directory, mine, one_clock=False)
     first = reader.refresh()
-    over = threading.Event()
-
-    def beat() -> None:
-        while not over.wait(0.05):
-            real.advance(0.1)
-            beating.advance()
-
-    thread = threading.Thread(target=beat)
-    thread.start()
-    try:
-        assert reader.settle(20.0) is True
-    finally:
-        over.set()
-        thread.join()
+    settled = mine.submit(lambda: reader.settle(20.0))
+    mine.advance(5)
+    assert not settled.done()
+    beating.advance()
+    mine.advance(1)
+    assert settled.result(0) is True
     assert not reader.was_stopped
     assert reader.refresh() - first < 20_000
 
@@ -174,9 +163,10 @@ def test_watched_in_vain(tmp_path: Path, hours: int) -> None:
     when = time.time() - hours * 3600
     for path in directory.iterdir():
         os.utime(path, (when, when))
-    reader = clock(directory, ManualClock(), one_clock=False)
+    mine = ManualClock()
+    reader = clock(directory, mine, one_clock=False)
     first = reader.refresh()
-    assert reader.settle(0.4) is True
+    assert mine.run(lambda: reader.settle(10.0)) is True
     assert reader.was_stopped
     assert reader.refresh() - first == pytest.approx(max(hours, 0) * 3_600_000, abs=60_000)
     assert reader.settle(30.0) is False
@@ -188,11 +178,10 @@ def test_no_doubt_about_a_clock_that_was_just_set(tmp_path: Path, ahead: float) 
     clock(tmp_path / "c", ManualClock(), one_clock=False).advance()
     [path], now = (tmp_path / "c").iterdir(), time.time() + ahead
     os.utime(path, (now, now))
-    reader = clock(tmp_path / "c", ManualClock(), one_clock=False)
+    mine = ManualClock()
+    reader = clock(tmp_path / "c", mine, one_clock=False)
     reader.refresh()
-    begin = time.monotonic()
-    assert reader.settle(30.0) is False
-    assert time.monotonic() - begin < 25
+    assert mine.run(lambda: reader.settle(3600.0), limit=0) is False
 
 
 def test_what_others_have_seen(tmp_path: Path) -> None:

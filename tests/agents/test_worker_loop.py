@@ -1,4 +1,7 @@
-"""`DistributedAgent.run`. The expiry is an hour, so a worker that relied on its timers would make a test time out."""
+"""`DistributedAgent.run`.
+
+In real time the expiry is an hour, so a worker that relied on its timers would make a test time out.
+"""
 
 from __future__ import annotations
 
@@ -11,9 +14,11 @@ import signal
 import subprocess
 import sys
 import threading
+import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future
+from functools import partial
 from pathlib import Path
 from queue import SimpleQueue
 from typing import Any
@@ -23,10 +28,12 @@ import pytest
 from laila import DistributedAgent
 from laila.agents import RunSummary, signatures
 from laila.agents import worker as worker_module
+from laila.agents.agent import DEFAULT_EXPIRY
 from laila.agents.task_logs import VolumeTaskLogs
 from laila.errors import BadName, BadValue, Denied, StorageError
-from laila.pools import MemoryPool, Pool
+from laila.pools import Pool
 from laila.pools.table import ANY_VERSION, PoolTable
+from laila.system.clock import Clock
 from laila.system.identity import Identity
 from laila.tables import retrying_table
 from tests.agents.support import WAIT_TIMEOUT, counted, task_statuses
@@ -60,21 +67,41 @@ def agent_in(storage: Pool | str) -> Iterator[Make]:
 
 
 @pytest.fixture
-def sleepers(monkeypatch: pytest.MonkeyPatch) -> set[object]:
-    """Has one item for each `run` that is in a long sleep."""
-    asleep: set[object] = set()
+def timed_agent(storage: Pool | str, shared: Path, clock: ManualClock, agent_in: Make) -> Make:
+    """Makes agents with the default expiry on the manual clock, on a volume or in memory."""
 
-    class Wakeups(SimpleQueue[None]):
-        def get(self, block: bool = True, timeout: float | None = None) -> None:
-            if timeout is not None and timeout > 10:
-                asleep.add(self)
-            try:
-                super().get(block, timeout)
-            finally:
-                asleep.discard(self)
+    def make_one(agent_id: str, **options: Any) -> DistributedAgent:
+        agent = agent_in(agent_id, **{"clock": clock, "expiry": DEFAULT_EXPIRY, **options})
+        # An agent's first reading of a volume's clock adds the age of its file, which is real time.
+        for path in shared.glob("agents/.clock/*"):
+            os.utime(path, (time.time() + 3600,) * 2)
+        agent.agents()
+        return agent
 
-    monkeypatch.setattr(worker_module, "SimpleQueue", Wakeups)
-    return asleep
+    if isinstance(storage, Pool):
+        storage.backend.clock = clock
+    return make_one
+
+
+class ObservedClock(Clock):
+    """The real time. `sleepers` has one item for each `run` that is in a long sleep."""
+
+    def __init__(self) -> None:
+        self.sleepers: set[object] = set()
+
+    def queue(self) -> SimpleQueue[Any]:
+        sleepers = self.sleepers
+
+        class Wakeups(SimpleQueue[Any]):
+            def get(self, block: bool = True, timeout: float | None = None) -> Any:
+                if timeout is not None and timeout > 10:
+                    sleepers.add(self)
+                try:
+                    return super().get(block, timeout)
+                finally:
+                    sleepers.discard(self)
+
+        return Wakeups()
 
 
 def running(
@@ -133,17 +160,18 @@ def test_a_single_worker_keeps_the_order(make: Make) -> None:
 
 @pytest.mark.thorough(but=["volume", "nodes", "postgres"])
 @pytest.mark.parametrize("storage", STORAGES, indirect=True)
-def test_an_idle_worker_is_woken_by_a_release_and_by_a_result(agent_in: Make, sleepers: set[object]) -> None:
-    holder = agent_in("holder").start_heartbeat()
+def test_an_idle_worker_is_woken_by_a_release_and_by_a_result(agent_in: Make) -> None:
+    clock = ObservedClock()
+    holder = agent_in("holder", clock=clock).start_heartbeat()
     tasks = [f"task-{number}" for number in range(20)]
     assert all(map(holder.claim_task, tasks))
     calls: list[str] = []
-    future = running(agent_in("idle"), calls.append, tasks)
+    future = running(agent_in("idle", clock=clock), calls.append, tasks)
     for task in tasks[:2]:  # it watches only one task
-        wait_until(lambda: sleepers)
+        wait_until(lambda: clock.sleepers)
         holder.release_task(task)
         assert holder.wait_result(task, WAIT_TIMEOUT)["agent_id"] == "idle"
-    wait_until(lambda: sleepers)
+    wait_until(lambda: clock.sleepers)
     for task in tasks[2:]:
         holder.publish_result(task, {})
     assert future.result(WAIT_TIMEOUT) == (20, 0, 0, 2)
@@ -151,14 +179,13 @@ def test_an_idle_worker_is_woken_by_a_release_and_by_a_result(agent_in: Make, sl
 
 @pytest.mark.parametrize("storage", ["memory"], indirect=True)
 def test_one_look_at_running_tasks_takes_three_requests(
-    agent_in: Make, monkeypatch: pytest.MonkeyPatch
+    timed_agent: Make, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     tasks = [f"task-{number}" for number in range(40)]
     for number in range(4):
-        assert all(map(agent_in(f"busy-{number}").start_heartbeat().claim_task, tasks[number::4]))
-    idle = agent_in("idle").start_heartbeat()
+        assert all(map(timed_agent(f"busy-{number}").start_heartbeat().claim_task, tasks[number::4]))
+    idle = timed_agent("idle").start_heartbeat()
     assert not idle.claim_task(tasks[0])
-    monkeypatch.setattr("laila.agents.tasks.RUNNING_FOR", 3600)
     requests: list[str] = []
     for name in ("get", "status_bytes", "put"):
         call = getattr(PoolTable, name)
@@ -171,31 +198,26 @@ def test_one_look_at_running_tasks_takes_three_requests(
 
 @pytest.mark.parametrize("storage", ["volume", "memory"], indirect=True)
 def test_retries_wait_longer_each_time_whichever_worker_makes_them(
-    agent_in: Make, sleepers: set[object], caplog: pytest.LogCaptureFixture
+    timed_agent: Make, clock: ManualClock, caplog: pytest.LogCaptureFixture
 ) -> None:
     def fail(task: str) -> None:
-        calls.append(task)
+        attempts.append(clock.now())
         raise ConnectionError("the mail server restarts")
 
-    clock = ManualClock()
-    calls: list[str] = []
-    for attempt, delay in enumerate((100, 200, 400), 1):
-        with agent_in(f"worker-{attempt}", clock=clock) as worker:
-            future = running(worker, fail, ["mail"], retry_delay=100)
-            wait_until(lambda attempt=attempt: len(calls) == attempt and sleepers)
-        assert future.result(WAIT_TIMEOUT) == (0, 0, 1, 0)
-        other = agent_in(f"other-{attempt}", clock=clock).start_heartbeat()
-        clock.advance(delay - 30)  # a volume's clock also counts the real time since the worker's end
-        other.heartbeat()
-        assert not other.claim_task("mail")
-        clock.advance(31)
-        other.heartbeat()
-        assert other.claim_task("mail")
-        other.close()
+    attempts: list[float] = []
+    workers = [timed_agent(f"worker-{number}").start_heartbeat() for number in range(4)]
+    for worker, delay in zip(workers, (0, 2, 4, 8), strict=True):
+        outcome = clock.submit(partial(worker.run, fail, ["mail"]))
+        clock.advance(delay + 0.5)
+        worker.close()
+        assert outcome.result(WAIT_TIMEOUT) == (0, 0, 1, 0)
+    assert [later - earlier for earlier, later in itertools.pairwise(attempts)] == pytest.approx(
+        [2, 4, 8], abs=0.1
+    )
     assert "the mail server restarts" in caplog.text
 
 
-def test_a_task_is_retried_and_then_given_up(make: Make) -> None:
+def test_a_task_is_retried_and_then_given_up(make: Make, clock: ManualClock) -> None:
     def work(task: str) -> Any:
         calls[task] += 1
         if task == "flaky" and calls[task] < 3:
@@ -203,8 +225,8 @@ def test_a_task_is_retried_and_then_given_up(make: Make) -> None:
         return {"value": float("nan")} if task == "invalid" else {}
 
     calls = Counter[str]()
-    worker = make("worker", max_attempts=3)
-    assert worker.run(work, ["flaky", "invalid"], retry_delay=0.01) == (1, 1, 0, 1)
+    worker = make("worker", max_attempts=3, clock=clock)
+    assert clock.run(lambda: worker.run(work, ["flaky", "invalid"])) == (1, 1, 0, 1)
     assert calls == {"flaky": 3, "invalid": 3}
     assert task_statuses(worker) == {"flaky": "finished", "invalid": "failed"}
 
@@ -231,41 +253,55 @@ def test_workers_outlast_an_outage_and_keep_their_results(
 
 
 def test_a_worker_waits_for_a_volume_that_has_gone(
-    make: Make, shared: Path, caplog: pytest.LogCaptureFixture
+    make: Make, shared: Path, clock: ManualClock, caplog: pytest.LogCaptureFixture
 ) -> None:
-    gate = Gate("first")
-    future = running(make("worker"), gate, ["first", "second"])
-    gate.await_call()
-    away = shared.rename(shared.with_name("away"))
-    gate.open.set()
-    wait_until(lambda: "waits for its storage" in caplog.text)
+    def work(task: str) -> None:
+        calls.append(task)
+        if task == "first":
+            shared.rename(away)
+
+    calls: list[str] = []
+    away = shared.with_name("away")
+    outcome = clock.submit(partial(make("worker", clock=clock).run, work, ["first", "second"]))
+    clock.advance(100)
+    assert caplog.text.count("waits for its storage") == 1
     away.rename(shared)
-    assert future.result(WAIT_TIMEOUT) == (2, 0, 0, 2)
-    assert gate.calls == ["first", "second"]
+    clock.advance(2)
+    assert outcome.result(0) == (2, 0, 0, 2)
+    assert calls == ["first", "second"]
 
 
-def test_a_new_worker_watches_for_one_expiry_before_it_takes_over(sleepers: set[object]) -> None:
-    clock = ManualClock()
-    with (
-        MemoryPool() as pool,
-        DistributedAgent("healthy", pool, expiry=3600, clock=clock) as healthy,
-        DistributedAgent("new", pool, expiry=3600, clock=clock) as new,
-    ):
-        healthy.register()
-        assert healthy.claim_task("long")
-        clock.advance(100_000)  # the outage
-        calls: list[str] = []
-        future = running(new, calls.append, ["long"])
-        wait_until(lambda: sleepers or future.done())
-        healthy.publish_result("long", {})
-        assert future.result(WAIT_TIMEOUT) == (1, 0, 0, 0)
+@pytest.mark.parametrize("storage", ["memory"], indirect=True)
+def test_a_new_worker_watches_for_one_expiry_before_it_takes_over(
+    timed_agent: Make, clock: ManualClock
+) -> None:
+    healthy, dead = timed_agent("healthy"), timed_agent("dead")
+    for holder in (healthy, dead):
+        holder.register()
+        assert holder.claim_task(holder.agent_id)
+    clock.advance(100_000)  # the outage
+    calls: list[str] = []
+    clock.submit(partial(timed_agent("new").run, calls.append, ["healthy", "dead"]))
+    clock.advance(DEFAULT_EXPIRY - 1)
+    assert calls == []
+    healthy.heartbeat()
+    clock.advance(2)
+    assert calls == ["dead"]
 
 
-def test_the_task_of_a_dead_worker_is_taken_over(make: Make) -> None:
-    dead = make("dead", expiry=0.2)
+@pytest.mark.parametrize("storage", ["volume", "memory"], indirect=True)
+def test_the_task_of_a_dead_worker_is_taken_over(timed_agent: Make, clock: ManualClock) -> None:
+    worker = timed_agent("worker").start_heartbeat()
+    clock.advance(2 * DEFAULT_EXPIRY)
+    dead = timed_agent("dead")
     dead.register()
     assert dead.claim_task("task")
-    assert make("worker").run(lambda task: None, ["task"]) == (1, 0, 0, 1)
+    clock.advance(10)
+    outcome = clock.submit(partial(worker.run, lambda task: None, ["task"]))
+    clock.advance(DEFAULT_EXPIRY - 11)
+    assert not outcome.done()
+    clock.advance(2)
+    assert outcome.result(0) == (1, 0, 0, 1)
 
 
 @pytest.mark.parametrize("storage", ["memory"], indirect=True)
@@ -303,26 +339,22 @@ def test_a_worker_repeats_a_lost_result_and_publishes_after_a_lost_claim(
 
 @pytest.mark.parametrize("storage", ["memory"], indirect=True)
 def test_an_endless_worker_does_not_confirm_the_result_of_a_long_task_at_once(
-    agent_in: Make, storage: Pool, sleepers: set[object]
+    timed_agent: Make, storage: Pool, clock: ManualClock
 ) -> None:
     def work(task: str) -> None:
         calls.append(task)
-        if calls == ["long"]:
-            clock.advance(2 * worker.expiry)
-        elif calls == ["long", "flaky"]:
-            raise OSError("the worker looks at its tasks before the retry")
+        if len(calls) == 1:
+            clock.sleep(2 * DEFAULT_EXPIRY)
 
     calls: list[str] = []
-    clock = ManualClock()
-    worker = agent_in("worker", clock=clock)
-    queue = SimpleQueue[str]()
-    queue.put("long")
-    queue.put("flaky")
-    future = running(worker, work, iter(queue.get, ""), retry_delay=0)
-    wait_until(lambda: len(calls) == 3 and sleepers)
-    storage.table.delete("tasks/long", ANY_VERSION)
-    queue.put("")
-    assert future.result(WAIT_TIMEOUT) == (2, 0, 0, 3)
+    names = clock.queue()
+    names.put("long")
+    clock.submit(partial(timed_agent("worker").run, work, iter(names.get, "")))
+    clock.advance(2 * DEFAULT_EXPIRY + 1)
+    assert storage.table.delete("tasks/long", ANY_VERSION)
+    clock.advance(2 * DEFAULT_EXPIRY)
+    assert calls == ["long", "long"]
+    names.put("")
 
 
 def test_an_endless_iterator_is_read_only_so_far_ahead(make: Make, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -353,7 +385,9 @@ def test_an_agent_keeps_only_so_much_of_the_results_that_it_has_read(
     assert sum(filler in item.text for file in files for item in file.texts) <= 3
 
 
-def test_a_worker_retries_while_its_iterator_blocks(make: Make, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_worker_retries_while_its_iterator_blocks(
+    make: Make, clock: ManualClock, caplog: pytest.LogCaptureFixture
+) -> None:
     def work(task: str) -> None:
         calls.append(task)
         if len(calls) == 1:
@@ -363,60 +397,55 @@ def test_a_worker_retries_while_its_iterator_blocks(make: Make, caplog: pytest.L
         yield from iter(queue.get, "")
         raise KeyError("the iterator's own error")
 
-    queue = SimpleQueue[str]()
+    queue = clock.queue()
     calls: list[str] = []
-    worker = make("worker")
-    future = running(worker, work, names(), retry_delay=0.01)
+    outcome = clock.submit(partial(make("worker", clock=clock).run, work, names()))
     for task in ("first", "second"):
         queue.put("no/name")
         queue.put(task)
-        worker.wait_result(task, WAIT_TIMEOUT)
+        clock.advance(3)
     queue.put("last")
     queue.put("")
+    clock.advance(1)
     with pytest.raises(KeyError, match="own error"):
-        future.result(WAIT_TIMEOUT)
+        outcome.result(0)
     assert calls == ["first", "first", "second", "last"]
     assert "'no/name' cannot name a task" in caplog.text
 
 
 @pytest.mark.parametrize("storage", ["volume", "memory"], indirect=True)
-def test_clean_up_spares_new_results_and_what_a_worker_has_yet_to_see(agent_in: Make) -> None:
-    clock = ManualClock()
-    slow, fast, cleaner = (agent_in(name, clock=clock, expiry=100) for name in ("slow", "fast", "cleaner"))
-
-    def let_time_pass(seconds: int) -> None:
-        for _ in range(seconds // 50):
-            clock.advance(50)
-            for agent in (slow, fast):
-                agent.start_heartbeat().heartbeat()
-
+def test_clean_up_spares_new_results_and_what_a_worker_has_yet_to_see(
+    timed_agent: Make, clock: ManualClock
+) -> None:
+    slow, fast, cleaner = (timed_agent(name, expiry=100) for name in ("slow", "fast", "cleaner"))
     fast.run(lambda task: None, ["old"])
-    let_time_pass(200)
+    clock.advance(200)
     gate = Gate("a")
     future = running(slow, gate, list("abc"))
     gate.await_call()
     fast.run(gate, list("bc"))
-    let_time_pass(200)
+    clock.advance(200)
     assert cleaner.remove_tasks("finished") == []
     assert cleaner.remove_tasks("finished", older_than=0) == ["old"]
     gate.open.set()
     assert future.result(WAIT_TIMEOUT) == (3, 0, 0, 1)
     assert gate.calls == list("abc")
-    let_time_pass(50)
+    clock.advance(50)
     assert cleaner.remove_tasks("finished", older_than=150) == ["b", "c"]
 
 
-def test_clean_up_goes_on_beside_an_endless_worker(make: Make) -> None:
-    queue = SimpleQueue[str]()
-    worker = make("worker", expiry=0.2)
-    future = running(worker, lambda task: None, iter(queue.get, ""))
-    queue.put("task")
-    worker.wait_result("task", WAIT_TIMEOUT)
-    cleaner = make("cleaner")
-    wait_until(lambda: cleaner.remove_tasks("finished", older_than=0))
-    assert not future.done()
-    queue.put("")
-    future.result(WAIT_TIMEOUT)
+@pytest.mark.parametrize("storage", ["volume"], indirect=True)
+def test_clean_up_goes_on_beside_an_endless_worker(timed_agent: Make, clock: ManualClock) -> None:
+    names = clock.queue()
+    names.put("task")
+    outcome = clock.submit(partial(timed_agent("worker").run, lambda task: None, iter(names.get, "")))
+    cleaner = timed_agent("cleaner")
+    assert cleaner.remove_tasks("finished", older_than=0) == []
+    clock.advance(4 * DEFAULT_EXPIRY)
+    assert cleaner.remove_tasks("finished", older_than=0) == ["task"]
+    assert not outcome.done()
+    names.put("")
+    assert outcome.result(WAIT_TIMEOUT) == (1, 0, 0, 1)
 
 
 def test_bad_arguments_are_refused_before_any_attempt(make: Make, tmp_path: Path) -> None:

@@ -5,11 +5,10 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import shutil
-import threading
-import time
 from collections import Counter
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -19,7 +18,6 @@ import pytest
 
 import laila
 from laila import DistributedAgent, SharedArtifactStore
-from laila.agents import directory
 from laila.errors import (
     AlreadyPublished,
     ArtifactCorrupt,
@@ -345,26 +343,19 @@ def test_a_worker_repeats_a_task_whose_result_a_failover_has_lost(users: Users) 
     assert worker.pending_tasks(["task"]) == []
 
 
-def test_an_outage_ousts_only_a_worker_that_had_died_before(
-    users: Users, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    def hang(put: Callable[[], Any]) -> Any:
-        time.sleep(0.1)
-        over.set()
-        return put()
-
-    clock = ManualClock(1000.0)
-    for name in ("dead", "punctual"):
+def test_an_outage_ousts_only_a_worker_that_had_died_before(users: Users) -> None:
+    clock = ManualClock()
+    other = users.agent("other", clock=clock).start_heartbeat()
+    for name, seconds in (("dead", 10_000), ("punctual", 100)):
         worker = users.agent(name, clock=clock)
         worker.register()
         assert worker.claim_task(name)
-        clock.advance(5000)
-    over = threading.Event()
-    with DistributedAgent("other", users.storage, secret=SECRET, expiry=0.1, clock=clock) as other:
-        other.start_heartbeat()
-        around_next_put(monkeypatch, "beats/other", hang)
-        wait_until(over.is_set)
-        assert (other.claim_task("dead"), other.claim_task("punctual")) == (True, False)
+        clock.advance(seconds)
+    clock.jump(5000)  # no heartbeat gets through
+    clock.advance(0)
+    assert (other.claim_task("dead"), other.claim_task("punctual")) == (True, False)
+    clock.advance(3600)
+    assert other.claim_task("punctual")
 
 
 def test_a_signal_handler_may_close_an_agent_during_a_request(
@@ -389,30 +380,26 @@ def test_a_watch_and_the_wait_for_a_result_do_not_poll(users: Users, monkeypatch
         reads.update(keys)
         return real_get(table, keys, **options)
 
-    def waiters() -> int:
-        return sum(map(len, list(users.storage.changes.by_key.values())))
-
     reads = Counter[str]()
     real_get = PoolTable.get
     monkeypatch.setattr(PoolTable, "get", get)
-    monkeypatch.setattr(directory, "MAX_WAIT", 3600.0)
-    store, reader, worker = users.store(), users.agent("reader"), users.agent("worker").start_heartbeat()
-    with ThreadPoolExecutor(4) as threads, store, reader:  # closing them ends the waits
-        plan = threads.submit(next, store.watch("plan"))
-        results = [
-            threads.submit(reader.wait_result, "task", 3600),
-            threads.submit(asyncio.run, reader.wait_result_async("task", 3600)),
-        ]
-        never = threads.submit(reader.wait_result, "never", 3600)
-        wait_until(lambda: waiters() == 4)
+    clock = users.storage.backend.clock = ManualClock()
+    store = users.store()
+    reader = users.agent("reader", clock=clock)
+    worker = users.agent("worker", clock=clock).start_heartbeat()
+    with ThreadPoolExecutor(1) as thread, store, reader:  # closing them ends the waits
+        plan = clock.submit(partial(next, store.watch("plan")))
+        result, never = (clock.submit(partial(reader.wait_result, task, 3600)) for task in ("task", "never"))
+        awaited = thread.submit(asyncio.run, reader.wait_result_async("task", 3600))
+        clock.until_waiting(5)  # these four, and the worker's heartbeats
         reads.clear()
-        time.sleep(0.3)  # a fault could only add reads
+        clock.advance(4)
         assert (reads["artifacts/plan"], reads["tasks/task"]) == (0, 0)
         store.save("plan", artifact_with("one"))
         worker.publish_result("task", {"done": True})
         assert plan.result(60).texts == ["one"]
-        assert [result.result(60)["result"] for result in results] == [{"done": True}] * 2
-    assert isinstance(never.exception(), Closed)
+        assert result.result(60)["result"] == awaited.result(60)["result"] == {"done": True}
+    assert isinstance(never.exception(60), Closed)
 
 
 def test_a_task_takes_two_requests(users: Users, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -52,15 +52,15 @@ DEAD_CHILD = "a dead child"
 
 
 class SharedClock(Clock):
-    """Time passes only when a step says so."""
+    """The real time, which a worker needs for its short pauses, and the hours that steps let pass."""
 
     seconds = 10 * EXPIRY
 
     def now(self) -> float:
-        return self.seconds
+        return super().now() + self.seconds
 
     def wall(self) -> float:
-        return 1_800_000_000 + self.seconds
+        return super().wall() + self.seconds
 
 
 @dataclass
@@ -261,6 +261,7 @@ class Walk(contextlib.ExitStack):
             summary = agent.run(function, tasks)
         finally:
             watchdog.cancel()
+            watchdog.join()
         assert (summary.finished, summary.published) == (len(tasks), len(ran)), summary
         return ran
 
@@ -303,6 +304,8 @@ class Walk(contextlib.ExitStack):
 
     def let_time_pass(self, node: Node, name: str) -> None:
         """Both agents are punctual, but only just."""
+        for each in self.nodes.values():
+            each.agent.stop_heartbeat()  # its thread waits in real time, and would take these hours for an outage
         for _ in range(3):
             self.clock.seconds += 0.8 * EXPIRY
             for each in self.nodes.values():

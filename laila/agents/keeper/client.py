@@ -13,12 +13,12 @@ import socket
 import subprocess
 import sys
 import threading
-import time
 import weakref
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+from laila.system.clock import SYSTEM
 from laila.system.forks import connected, unlocked_in_child
 from laila.system.keyring import ReloadingKeyring
 
@@ -61,12 +61,12 @@ class Keeper:
     def start(self) -> None:
         """Start the process and wait until it is ready, unless it is running or there has been no report."""
         with self._starting:
-            if self._socket or not self._report or time.monotonic() - self._failed_at < self._expiry:
+            if self._socket or not self._report or SYSTEM.now() - self._failed_at < self._expiry:
                 return
             try:
                 self._start()
             except (OSError, ValueError, subprocess.SubprocessError) as error:
-                self._failed_at = time.monotonic()
+                self._failed_at = SYSTEM.now()
                 log.warning(
                     "no keeper process was started (%s); choose an expiry above the longest call that holds the GIL",
                     error,

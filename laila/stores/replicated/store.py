@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -182,14 +181,14 @@ class ReplicatedStore(Store):
         key = self._replica_key(name)
         after = None
         row_version = None
-        deadline = time.monotonic() + timeout
+        deadline = self._clock.now() + timeout
         while True:
             change = None
             with contextlib.suppress(QuorumLost):
                 revision, change = self._client().next_change([key], after, rows.allocate)
                 after = revision if change is None else change.revision
             if change is None:
-                if (left := deadline - time.monotonic()) <= 0:
+                if (left := deadline - self._clock.now()) <= 0:
                     return
                 with contextlib.suppress(QuorumLost):
                     self._engine.table.wait(key_of(name), row_version, min(left, self._client().timeout))
@@ -198,4 +197,4 @@ class ReplicatedStore(Store):
             else:
                 row_version = str(change.revision)
                 yield self._engine.verified(name_of(change.row), change.row.value or b"")
-                deadline = time.monotonic() + timeout
+                deadline = self._clock.now() + timeout

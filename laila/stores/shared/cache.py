@@ -27,7 +27,6 @@ import logging
 import math
 import os
 import threading
-import time
 import weakref
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Iterator
@@ -37,6 +36,7 @@ from laila.artifacts import Artifact, Head, TrustSet, read_head
 from laila.artifacts.layout import FOOTER
 from laila.errors import ArtifactCorrupt, ArtifactError, StorageError
 from laila.stores.shared.store_directory import SETTLE_TIME, Fingerprint
+from laila.system.clock import SYSTEM
 from laila.system.files.durable_files import (
     AtomicWrite,
     closing,
@@ -202,7 +202,7 @@ class Cache:
                     copy.replace(path)
                     if head.size >= _SETTLE_THRESHOLD:
                         # A settled fingerprint saves the next call from hashing the copy again.
-                        time.sleep(min(Fingerprint.of(path.lstat()).unsettled, SETTLE_TIME) * 1.1)
+                        SYSTEM.sleep(min(Fingerprint.of(path.lstat()).unsettled, SETTLE_TIME) * 1.1)
                 # The lock keeps other processes from evicting it.
                 artifact = self._load_verified(path, head, trust)
             except FileNotFoundError:
@@ -254,7 +254,7 @@ class Cache:
             path.unlink(missing_ok=True)
 
     def _mark_used(self, digest: str, artifact: Artifact, counter: str) -> Artifact:
-        now = time.monotonic()
+        now = SYSTEM.now()
         with self._mutex:
             if artifact.estimated_size > _READ_UP_TO:
                 self._in_use[artifact] = digest

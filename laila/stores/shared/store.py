@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import time
 from collections.abc import Iterator
 from functools import partial
 from typing import TYPE_CHECKING
@@ -227,7 +226,7 @@ class SharedArtifactStore(Store):
     def _watch(self, name: str, timeout: float) -> Iterator[Artifact]:
         yielded = None
         pause = _FIRST_POLL
-        deadline = time.monotonic() + timeout
+        deadline = self._clock.now() + timeout
         while True:
             self._check(name)
             # A table tells of a change. A volume does not, if the writer is on another machine.
@@ -237,13 +236,13 @@ class SharedArtifactStore(Store):
                 yielded = artifact.digest
                 yield artifact
                 pause = _FIRST_POLL
-                deadline = time.monotonic() + timeout
-            elif (left := deadline - time.monotonic()) <= 0:
+                deadline = self._clock.now() + timeout
+            elif (left := deadline - self._clock.now()) <= 0:
                 return
             elif wait is not None:
                 wait(left)
             else:
-                time.sleep(min(pause, left))
+                self._clock.sleep(min(pause, left))
                 pause = min(2 * pause, _MAX_POLL)
 
     def _load_unless(self, name: str, digest: str | None) -> Artifact | None:

@@ -23,7 +23,6 @@ import contextlib
 import hashlib
 import os
 import re
-import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from operator import attrgetter
@@ -32,6 +31,7 @@ from typing import TypeVar
 
 from laila.errors import RolledBack, StorageError
 from laila.stores.rollback_guard import HighWaterMark
+from laila.system.clock import SYSTEM
 from laila.system.display.store_argument import StoreArgument
 from laila.system.files.durable_files import (
     closing,
@@ -269,7 +269,7 @@ class Fingerprint:
     @classmethod
     def of(cls, status: os.stat_result, *, now: float | None = None) -> Fingerprint:
         """Take the fingerprint of a fresh `lstat` result. `now` is Unix time by the file system's clock."""
-        age = (time.time() if now is None else now) - status.st_ctime
+        age = (SYSTEM.wall() if now is None else now) - status.st_ctime
         coarse = status.st_ctime_ns % 1_000_000_000 == 0
         unsettled = min(max(0.0, (COARSE_SETTLE_TIME if coarse else SETTLE_TIME) - age), COARSE_SETTLE_TIME)
         return cls(_stat_fields(status), unsettled)

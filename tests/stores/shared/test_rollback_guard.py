@@ -2,17 +2,16 @@
 
 from __future__ import annotations
 
-import threading
-import time
-from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 from laila.errors import ArtifactNotFound, RolledBack, StorageError
 from laila.stores.rollback_guard import HighWaterMark, RollbackGuard
 from laila.stores.shared import SharedArtifactStore
+from laila.system.files import revalidation
 from tests.stores.shared.child import at_once
 
 ROOT_A, ROOT_B = "aa" * 32, "bb" * 32
@@ -118,42 +117,44 @@ def networked(store: SharedArtifactStore) -> SharedArtifactStore:
     return store
 
 
-def back_after(seconds: float, put_back: Callable[[], object]) -> threading.Timer:
-    timer = threading.Timer(seconds, put_back)
-    timer.start()
-    return timer
+def back_after_a_pause(shared: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Move the artifact away until a reader has paused between two attempts."""
+
+    def sleep(seconds: float) -> None:
+        if seconds and (shared / "away").exists():
+            (shared / "away").rename(shared / "doc.maif")
+
+    (shared / "doc.maif").rename(shared / "away")
+    monkeypatch.setattr(revalidation, "time", SimpleNamespace(sleep=sleep))
 
 
 @pytest.mark.parametrize("way", ["load", "load_cached", "history"])
 def test_a_file_that_is_not_there_for_a_moment(
-    networked: SharedArtifactStore, shared: Path, way: str
+    networked: SharedArtifactStore, shared: Path, monkeypatch: pytest.MonkeyPatch, way: str
 ) -> None:
     networked.create("doc", "one")
-    (shared / "doc.maif").rename(shared / "away")
-    timer = back_after(0.1, lambda: (shared / "away").rename(shared / "doc.maif"))
-    try:
-        assert getattr(networked, way)("doc")
-        assert networked.exists("doc")
-    finally:
-        timer.join(60)
+    back_after_a_pause(shared, monkeypatch)
+    assert getattr(networked, way)("doc")
+    assert networked.exists("doc")
 
 
-def test_an_older_version_that_is_shown_for_a_moment(networked: SharedArtifactStore, shared: Path) -> None:
+def test_an_older_version_that_is_shown_for_a_moment(
+    networked: SharedArtifactStore, shared: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     networked.create("doc", "one")
     older = (shared / "doc.maif").read_bytes()
     networked.create("doc", "two")
-    (shared / "doc.maif").rename(shared / "away")
+    back_after_a_pause(shared, monkeypatch)
     (shared / "doc.maif").write_bytes(older)
-    timer = back_after(0.1, lambda: (shared / "away").rename(shared / "doc.maif"))
-    try:
-        assert networked.load("doc").sequence == 2
-    finally:
-        timer.join(60)
+    assert networked.load("doc").sequence == 2
 
 
-def test_what_is_not_there_at_all_is_told_within_a_bounded_time(networked: SharedArtifactStore) -> None:
-    begun = time.monotonic()
+def test_what_is_not_there_at_all_is_told_within_a_bounded_time(
+    networked: SharedArtifactStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    pauses: list[float] = []
+    monkeypatch.setattr(revalidation, "time", SimpleNamespace(sleep=pauses.append))
     with pytest.raises(ArtifactNotFound):
         networked.load("doc")
     assert not networked.exists("doc")
-    assert time.monotonic() - begun < 30
+    assert sum(pauses) < 1

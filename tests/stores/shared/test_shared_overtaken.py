@@ -89,7 +89,7 @@ def test_a_stopped_holder_of_flock_keeps_its_lock(
     store: SharedArtifactStore, open_store: Open, tmp_path: Path
 ) -> None:
     store.create("doc", "first")
-    quick = open_store(timeout=0.2)
+    quick = open_store(timeout=0)
     with Child(EDITING, store.shared_path, tmp_path / "cache", "") as child:
         assert child.hear() == "holding"
         with stopped(child):
