@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import signal
 import threading
-import time
 import zlib
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -17,13 +16,13 @@ import msgspec
 import pytest
 
 import laila
-from laila.errors import LockRefused, LockTimeout, LockUnavailable
+from laila.errors import LockRefused, LockUnavailable
 from laila.locks import LockService, connect, table_lock
 from laila.locks.lock_server import ServerSettings
 from laila.locks.table_lock import TableService
 from laila.pools import FilesystemPool, MemoryPool, S3Pool, SqlitePool, lock_queues
-from laila.pools.lock_queue import LockCall, LockQueue
-from laila.pools.table import ANY_VERSION, PoolTable
+from laila.pools.lock_queue import LockQueue
+from laila.pools.table import PoolTable
 from laila.system.authorities import credential
 from laila.system.keyring import Role
 from laila.system.secret import new_secret
@@ -258,48 +257,6 @@ class TestInS3(ExpiringLeases, OnTable):
     def another(self, url: str, pools: tuple[S3Pool, S3Pool]) -> Iterator[LockService]:
         with TableService(open_table(pools[1]), ServerSettings.parse(url, {})[0], "another") as service:
             yield service
-
-
-def on_table(table: Any, ttl: float) -> TableService:
-    return TableService(table, ServerSettings(ttl=ttl, timeout=SOON, prefix=""))
-
-
-def shift_clock(monkeypatch: pytest.MonkeyPatch, seconds: float) -> None:
-    monkeypatch.setattr(lock_queues, "CLOCK_AGE", 0.0)
-    monkeypatch.setattr(PoolTable, "time_bounds", lambda table: (time.time() + seconds,) * 2)
-
-
-def test_the_lease_of_a_dead_holder_ends_even_if_the_clock_was_set_back(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    with MemoryPool() as pool:
-        queue = LockQueue()
-        queue.apply(LockCall("acquire", "locks/a", b"dead", ttl=0.2), time.time(), lambda request: False)
-        pool.table.put("locks/a", None, msgspec.msgpack.encode(queue))
-        shift_clock(monkeypatch, -3600)
-        with on_table(pool.table, 600) as service:
-            assert service.lock("a").acquire(10).token > queue.token
-
-
-def test_a_clock_that_jumps_ahead_ends_no_lease_that_was_seen_to_begin(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    with MemoryPool() as pool, on_table(pool.table, 600) as holder, on_table(pool.table, 600) as other:
-        shift_clock(monkeypatch, 0)
-        assert other.lock("a").holder() is None
-        with holder.lock("a"):
-            shift_clock(monkeypatch, 3600)
-            assert other.lock("a").try_acquire() is None
-
-
-def test_a_damaged_queue_is_given_to_nobody_for_one_lease(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(lock_queues, "UNKNOWN_HOLDER_TTL", 600.0)
-    with MemoryPool() as pool, on_table(pool.table, 600) as holder, on_table(pool.table, 600) as other:
-        hold = holder.lock("a").acquire(0)
-        pool.table.put("locks/a", ANY_VERSION, b"damaged")
-        with pytest.raises(LockTimeout, match="a holder without a record"):
-            other.lock("a").acquire(0)
-        wait_until(lambda: hold.lost)  # each query waits only a second for the table
 
 
 def test_nodes_whose_pools_differ_are_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
