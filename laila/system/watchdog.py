@@ -31,6 +31,7 @@ class Watchdog:
         self._expired = expired
         self._lock = new_mutex()
         self._timer: _KernelTimer | None = None
+        self._cancel_timer: Callable[[], None] | None = None
         self._renew_at = -math.inf
         """The monotonic time until which the running timer will do. It is reset before `expired` is called."""
 
@@ -43,11 +44,19 @@ class Watchdog:
             if self._timer is None:
                 self._timer = self._start()
             if self._timer is None:
-                call_later(self._seconds, self._expire)
+                self._cancel_timer = call_later(self._seconds, self._expire)
                 self._renew_at = math.inf
             else:
                 self._timer.restart()
                 self._renew_at = now + self._seconds / 2
+
+    def cancel(self) -> None:
+        """Give up the timer, and with it its thread and descriptor. `expired` may still be called once."""
+        with self._lock:
+            self._timer = None
+            self._renew_at = -math.inf
+            if self._cancel_timer is not None:
+                self._cancel_timer()
 
     def _start(self) -> _KernelTimer | None:
         if sys.platform != "linux" or threads_are_green():
@@ -57,7 +66,7 @@ class Watchdog:
         except (ImportError, OSError):
             return None
         try:
-            threading.Thread(target=self._watch, args=(timer,), name="laila-timers", daemon=True).start()
+            threading.Thread(target=self._watch, args=(timer,), name="laila-watchdog", daemon=True).start()
         except RuntimeError:
             timer.close()
             return None

@@ -106,6 +106,7 @@ class Inbox:
         """Run the remaining events, and close the descriptors."""
         while self._events:
             self._events.popleft()()
+        self._watchdog.cancel()
         self._poller.close()
 
     # ---- called by a channel, with its lock ----
