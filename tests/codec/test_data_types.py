@@ -63,6 +63,13 @@ def package(name: str) -> Any:
     return imported
 
 
+@pytest.fixture(scope="session", autouse=True)
+def runtime_of_polars() -> None:
+    """Its first query opens descriptors for as long as the process lasts."""
+    if importlib.util.find_spec("polars") is not None:
+        importlib.import_module("polars").LazyFrame().select(a=1).collect()
+
+
 torch, pd, pl, pa, xr, pytz = map(package, ("torch", "pandas", "polars", "pyarrow", "xarray", "pytz"))
 sparse, image, pydantic, safetensors = map(
     package, ("scipy.sparse", "PIL.Image", "pydantic", "safetensors.torch")

@@ -14,7 +14,7 @@ from tests.container.requirements import need
 from tests.support.lab_home import lab_home  # noqa: F401  an autouse fixture
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="module")
 def engine() -> Iterator[Any]:
     """A client of the engine, which has the node image."""
     need(replicated().image)
@@ -23,7 +23,7 @@ def engine() -> Iterator[Any]:
     client.close()
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="module")
 def volumes_image(engine: Any) -> str:
     """The name of the image for network volumes, which the engine has."""
     image = replicated().volumes_image
@@ -31,14 +31,14 @@ def volumes_image(engine: Any) -> str:
     return image
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="module")
 def faults_image(engine: Any) -> str:
     """The name of the image for side containers of fault agents, which the engine has."""
     need(fault_agents.IMAGE)
     return fault_agents.IMAGE
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="module")
 def base_image(engine: Any) -> str:
     """The name of the node image's base."""
     return engine.images.get(replicated().image).labels["org.opencontainers.image.base.name"]

@@ -103,6 +103,7 @@ def site(tmp_path: Path) -> Iterator[Site]:
         yield Site(
             server, listener.port, spool, client.peers[client.add_peer(f"127.0.0.1:{listener.port}", SECRET)]
         )
+    spool.files.clear()  # the finalizer of each file refers to the spool
 
 
 def leave_free(monkeypatch: pytest.MonkeyPatch, room: int) -> None:

@@ -141,13 +141,17 @@ class ForkedProcess:
                 # The status is left in the socket, so that it wakes every thread that waits.
                 status = self._report.recv(32, socket.MSG_DONTWAIT | socket.MSG_PEEK)
                 self.returncode = os.waitstatus_to_exitcode(int(status))
+                self._report.close()
         return self.returncode
 
     def wait(self, timeout: float | None = None) -> int:
-        if self.poll() is None:
-            with selectors.PollSelector() as selector:
-                selector.register(self._report, selectors.EVENT_READ)
-                selector.select(timeout)
+        with self._waiting:
+            if self.returncode is not None:
+                return self.returncode
+            report = self._report.dup()  # another thread's `poll` may close the original
+        with report, selectors.PollSelector() as selector:
+            selector.register(report, selectors.EVENT_READ)
+            selector.select(timeout)
         if (code := self.poll()) is None:
             raise subprocess.TimeoutExpired(self.args, timeout or 0.0)
         return code

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import signal
 import sys
 import threading
 import time
@@ -46,11 +47,10 @@ def test_lines_go_both_ways_whole(opened: Open) -> None:
 
 
 def test_a_program_that_ended_is_gone_though_its_child_has_its_output(opened: Open) -> None:
-    channel = opened("import os, time\nif os.fork() == 0: time.sleep(90)\nprint('last')")
-    began = time.monotonic()
-    assert list(channel.lines()) == [b"last"]
+    channel = opened("import os, time\nif child := os.fork(): print(child)\nelse: time.sleep(600)")
+    [child] = channel.lines()
     assert channel.close() == 0
-    assert time.monotonic() - began < 45
+    os.kill(int(child), signal.SIGKILL)  # raises if the test has waited for its end
 
 
 def test_an_ended_program_leaves_no_child(opened: Open) -> None:

@@ -10,6 +10,7 @@ import pytest
 from laila.errors import BadConfig
 from laila.lab.report.recheck import recheck
 from laila.lab.run.plan import Plan
+from laila.lab.run.rules import method_client
 from laila.testing import (
     Lab,
     Model,
@@ -32,6 +33,12 @@ def lab_home(tmp_path_factory):
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("LAILA_LAB_HOME", str(tmp_path_factory.mktemp("lab-home")))
         yield
+
+
+@pytest.fixture(scope="session", autouse=True)
+def event_loop():
+    """The loop of `async` methods lasts as long as the process."""
+    return method_client._event_loop()
 
 
 @pytest.fixture(scope="module")

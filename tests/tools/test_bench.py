@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 import subprocess
 import sys
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -110,8 +112,11 @@ def test_fairness_is_one_where_all_did_as_much_and_a_quarter_where_one_did_every
     assert lock_group.fairness([0, 0, 9, 0]) == 0.25
 
 
-def test_a_lock_is_cycled_alone_and_in_turns_and_the_counter_counts(tmp_path: Path) -> None:
+def test_a_lock_is_cycled_alone_and_in_turns_and_the_counter_counts(
+    tmp_path: Path, request: pytest.FixtureRequest
+) -> None:
     lock = Bare(tmp_path)
+    request.addfinalizer(partial(os.close, lock.descriptor))
     assert alone(lock, 0.01)["alone.cycles"] > 0
     with shared_counter(tmp_path) as counter:
         numbers = contend(lock, 20e-6, 0.0, 0.0, counter)

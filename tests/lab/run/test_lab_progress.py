@@ -68,4 +68,5 @@ def test_a_terminal_gets_a_table(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_ci_gets_lines_even_on_a_terminal(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("CI", "true")
-    assert isinstance(for_stream(Terminal(), "title"), LineProgress)
+    with closing(for_stream(Terminal(), "title")) as shown:
+        assert isinstance(shown, LineProgress)

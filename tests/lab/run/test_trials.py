@@ -562,7 +562,8 @@ class Gives:
 )
 def test_a_python_client_that_gives_another_shape_has_said_nothing(op: str, gives: Any, wrong: str) -> None:
     """Neither does that fell a judge, nor is a right system accused by it."""
-    told = ObjectClient(Gives(gives)).invoke(Invocation(op, "k", ["a", "b"]), 5.0)
+    with closing(ObjectClient(Gives(gives))) as client:
+        told = client.invoke(Invocation(op, "k", ["a", "b"]), 5.0)
     assert (told.outcome, told.value) == (UNKNOWN, None)
     assert f"the client's answer to {op} is invalid" in told.invalid
     assert wrong in told.invalid
@@ -580,7 +581,8 @@ def test_a_python_client_that_gives_another_shape_has_said_nothing(op: str, give
     ],
 )
 def test_what_a_python_client_gives_is_kept_as_json(op: str, gives: Any, result: Any) -> None:
-    told = ObjectClient(Gives(gives)).invoke(Invocation(op, "k"), 5.0)
+    with closing(ObjectClient(Gives(gives))) as client:
+        told = client.invoke(Invocation(op, "k"), 5.0)
     assert (told.outcome, told.value, told.invalid) == (OK, result, "")
 
 
