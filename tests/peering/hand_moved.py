@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import socket
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
 from laila.peering.limits import Limits
+from laila.peering.transport.link import Link
 from laila.peering.transport.tls import make_context
 from laila.peering.wire import frames as wire
 from laila.peering.wire.messages import Hello
@@ -17,6 +19,11 @@ from tests.support.sessions import FedSession
 
 QUIET = Limits(ping_interval=1000.0, dead_after=2000.0)
 """No ping wakes a link that stands still, and no call runs out of time but by `let_time_pass`."""
+
+
+def let_time_pass(link: Link) -> None:
+    """Let the link find that the time of every call until now is up."""
+    link.tick(time.monotonic() + QUIET.request_timeout + 1)
 
 
 class HandMovedPeer:

@@ -25,6 +25,7 @@ from laila.peering.transport.tls import make_context
 from laila.peering.wire.frames import HEADER, Flag, FrameKind, frame
 from laila.peering.wire.messages import Hello, Opcode, pack_call, pack_hello
 from laila.system.identity import Identity
+from tests.peering.hand_moved import QUIET, let_time_pass
 from tests.peering.support import FAST, IMPATIENT, SECRET, child, node
 from tests.support.effort import amount
 from tests.support.waiting import wait_until
@@ -227,16 +228,17 @@ def test_bodies_that_are_announced_but_never_come() -> None:
 
 def test_a_body_of_which_nothing_comes_keeps_nobody_waiting() -> None:
     """The budget is set aside for it, until it has stood still for the time of a request."""
-    limits = replace(FAST, request_timeout=1.0, max_body=4 * MIB, body_budget=4 * MIB)
-    with node("hub", limits=limits) as (_, port), insider(port.port) as sock:
+    limits = replace(QUIET, max_body=4 * MIB, body_budget=4 * MIB)
+    with node("hub", limits=limits) as (hub, port), insider(port.port) as sock:
         sock.sendall(frame(FrameKind.REQUEST, 1, struct.pack(">HIQ", 1, 1, 4 * MIB) + b"\xc0", 1))
         read(sock, HEADER.size)  # it was granted
-        long_timeouts = replace(FAST, request_timeout=60.0)
-        with DefaultPolicy(name="guest", limits=long_timeouts) as guest:
-            hub = guest.communication.peers[
-                guest.communication.add_tcpip_peer("127.0.0.1", port.port, SECRET)
-            ]
-            hub.memorize(laila.constant(bytes(2 * MIB)), pool_nickname="store").wait()
+        [silent] = hub.communication._links
+        with DefaultPolicy(name="guest", limits=QUIET) as guest:
+            peer_id = guest.communication.add_tcpip_peer("127.0.0.1", port.port, SECRET)
+            stored = guest.peers[peer_id].memorize(laila.constant(bytes(2 * MIB)), pool_nickname="store")
+            silent.tick(time.monotonic())  # it notices that the body stands still
+            let_time_pass(silent)
+            stored.wait()
         assert b"sent nothing of a body" in ended(sock)
 
 

@@ -21,14 +21,9 @@ from laila.peering.verbs.call_future import CallFuture
 from laila.peering.wire import frames as wire
 from laila.peering.wire.messages import Opcode, pack, pack_call
 from laila.pools import FilesystemPool, MemoryPool
-from tests.peering.hand_moved import QUIET, HandMovedPeer, hand_moved
+from tests.peering.hand_moved import QUIET, HandMovedPeer, hand_moved, let_time_pass
 from tests.peering.support import SECRET, node
 from tests.support.waiting import wait_until
-
-
-def let_time_pass(link: Link) -> None:
-    """Let the link find that the time of every call until now is up."""
-    link.tick(time.monotonic() + QUIET.request_timeout + 1)
 
 
 def ask_much(hub: DefaultPolicy, reader: HandMovedPeer, calls: int) -> Link:
