@@ -20,11 +20,6 @@ PAUSE_FACTOR = 20
 _BOOT_CLOCK = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 
 
-def boot_time() -> float:
-    """Return a monotonic time in seconds that keeps advancing while the machine is suspended."""
-    return time.clock_gettime(_BOOT_CLOCK)
-
-
 class Clock:
     """The system's clocks, and the ways to wait for them.
 
@@ -47,7 +42,7 @@ class Clock:
 
     def boot(self) -> float:
         """Monotonic seconds that keep advancing while the machine is suspended, as a server's lease does."""
-        return boot_time()
+        return time.clock_gettime(_BOOT_CLOCK)
 
     def sleep(self, seconds: float) -> None:
         """Block the calling thread for `seconds`."""

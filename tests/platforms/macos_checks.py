@@ -24,7 +24,6 @@ from laila.artifacts.file_writer import FileOutput
 from laila.errors import BadName, Denied, LabError, StorageError
 from laila.lab import drivers
 from laila.lab.drivers.process_id import ProcessId
-from laila.locks import leases
 from laila.locks.volumecheck.probe_directory import open_volume
 from laila.macros.defaults import DefaultPolicy
 from laila.maif import create_maif
@@ -32,6 +31,7 @@ from laila.pools import FilesystemPool, SqlitePool
 from laila.selfcheck.topologies import replicated
 from laila.stores.rollback_guard import HighWaterMark, RollbackGuard
 from laila.system import buffers
+from laila.system.clock import SYSTEM
 from laila.system.files import durable_files
 from laila.system.files.mounts import mount_of
 from tests.peering.support import SECRET, node
@@ -197,7 +197,7 @@ def test_the_command_raises_the_default_limit_of_open_files_and_no_other() -> No
 
 def test_leases_count_the_time_in_which_the_machine_sleeps(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(time, "clock_gettime", {time.CLOCK_MONOTONIC: 7.0}.get)
-    assert leases.boot_time() == 7.0
+    assert SYSTEM.boot() == 7.0
 
 
 def test_the_commands_work_with_a_node(daemon: Running) -> None:
