@@ -35,6 +35,7 @@ from tests.support.conda_forge import conda_program
 from tests.support.ports import free_port
 
 pytestmark = [pytest.mark.real, pytest.mark.linux, pytest.mark.xdist_group("in-process races")]
+NODE = pytest.mark.xdist_group("in-process races in Node")
 CLUB = ROOT / "tests/finder/applications/club"
 UNITTEST = sys.executable, "-m", "unittest"
 PYTEST = sys.executable, "-m", "pytest", "--disable-plugin-autoload"
@@ -519,6 +520,7 @@ def counters(servers, monkeypatch):
     ],
 )
 @pytest.mark.thorough(but=["globals-postgresql"])
+@NODE
 def test_supertest(use, races, node_modules, counters, monkeypatch, runner, scheme, fixed):
     use(scheme)
     monkeypatch.chdir("node")
@@ -550,6 +552,7 @@ def test_supertest(use, races, node_modules, counters, monkeypatch, runner, sche
 
 
 @pytest.mark.parametrize("target", ["", "ES2016"], ids=["plain", "generators"])
+@NODE
 def test_a_finding_in_node_names_the_line_that_decides(use, races, node_modules, monkeypatch, target):
     use("postgresql")
     monkeypatch.chdir("node")
@@ -571,6 +574,7 @@ def test_a_finding_in_node_names_the_line_that_decides(use, races, node_modules,
     assert not any("guard has stopped" in remark for remark in result["remarks"])
 
 
+@NODE
 def test_each_inline_handler_has_its_own_key(use, races, node_modules, monkeypatch):
     use("postgresql")
     monkeypatch.chdir("node")
@@ -588,6 +592,7 @@ def test_each_inline_handler_has_its_own_key(use, races, node_modules, monkeypat
 
 
 @pytest.mark.long
+@NODE
 def test_a_copy_that_never_ends_spoils_no_other_test_in_node(use, races, node_modules, monkeypatch):
     use("postgresql")
     monkeypatch.chdir("node")
@@ -604,6 +609,7 @@ def test_a_copy_that_never_ends_spoils_no_other_test_in_node(use, races, node_mo
     }
 
 
+@NODE
 def test_nothing_passes_silently_or_leaves_the_guard_in_node(use, races, node_modules, monkeypatch):
     database = use("mongodb")
     monkeypatch.chdir("node")
@@ -645,6 +651,7 @@ def test_nothing_passes_silently_or_leaves_the_guard_in_node(use, races, node_mo
     ],
 )
 @pytest.mark.thorough(but=["jest"])
+@NODE
 def test_native_code_changes_no_file(use, races, node_modules, monkeypatch, runner, has_python):
     use("postgresql")
     monkeypatch.chdir(Path("node").rename("jest_project"))  # named like jest's cache, which may be written
@@ -679,6 +686,7 @@ def test_native_code_changes_no_file(use, races, node_modules, monkeypatch, runn
     ],
 )
 @pytest.mark.thorough(but=["22"])
+@NODE
 def test_a_response_waits_for_its_races(use, races, node_modules, monkeypatch, version, runner, scheme, kind):
     use(scheme, kind)
     monkeypatch.chdir("node")
@@ -696,6 +704,7 @@ def test_a_response_waits_for_its_races(use, races, node_modules, monkeypatch, v
 
 
 @pytest.mark.thorough
+@NODE
 def test_a_set_up_in_node_does_not_change_the_server_again(use, races, node_modules, monkeypatch):
     use("postgresql")
     monkeypatch.chdir("node")
@@ -710,6 +719,7 @@ def test_a_set_up_in_node_does_not_change_the_server_again(use, races, node_modu
 
 
 @pytest.mark.thorough
+@NODE
 def test_a_server_that_the_tests_stop_leaves_no_error(use, races, servers, node_modules, monkeypatch):
     monkeypatch.chdir("node")
     monkeypatch.setenv("FIXED", "1")
