@@ -30,6 +30,8 @@ if TYPE_CHECKING:
     from tests.support.browser import Browser
 
 pytest_plugins = ["tests.support.mounts", "tests.support.scheduling"]
+if Path("/proc/self").exists():  # psutil does not work in the imitation of macOS
+    pytest_plugins += ["tests.support.leaks", "tests.support.stalls"]
 pytest.register_assert_rewrite(
     "tests.locks.lock_conformance",
     "tests.locks.served",
@@ -181,6 +183,8 @@ def pytest_collection_finish(session: pytest.Session) -> None:
     sys.addaudithook(_refuse_programs)
     if "not real" not in session.config.option.markexpr:
         forked.fork_helpers()
+        if forked.Forked is forked.ForkedProcess:
+            forked.server()  # before the first module, which would otherwise leak it
 
 
 @pytest.hookimpl(wrapper=True)

@@ -7,7 +7,6 @@ carried out at a time.
 from __future__ import annotations
 
 import atexit
-import functools
 import gc
 import io
 import os
@@ -21,6 +20,7 @@ from importlib.util import find_spec
 from typing import Any
 
 from tests.locks.servers import PASSWORD, Server, started
+from tests.support.leaks import for_the_session
 
 BUCKET = "pools"
 
@@ -57,7 +57,7 @@ class S3Server(Server):
             return False
 
 
-@functools.cache
+@for_the_session
 def shared_server() -> S3Server:
     """Return the one server of the group `s3`."""
     server: S3Server = started(S3Server)

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import atexit
 import contextlib
-import functools
 import os
 from pathlib import Path
 from typing import Any
 
 from tests.locks.servers import PASSWORD, Server, started
 from tests.support.conda_forge import conda_program
+from tests.support.leaks import for_the_session
 from tests.support.ports import free_port
 
 BUCKET = "pools"
@@ -94,7 +94,7 @@ class RacySeaweedServer(SeaweedServer):
         return conda_program("seaweedfs-racy", "seaweedfs=4.09", "weed")
 
 
-@functools.cache
+@for_the_session
 def shared_seaweed() -> SeaweedServer:
     """Return the one server of the group `seaweedfs`."""
     server: SeaweedServer = started(SeaweedServer)

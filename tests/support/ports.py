@@ -7,7 +7,7 @@ import random
 import socket
 
 _FIRST, _LAST = 10_000, 19_999
-_taken: list[socket.socket] = []
+reservations: list[socket.socket] = []
 """Names in the system's table of Unix sockets: other test processes do not choose these ports while this one runs."""
 
 
@@ -20,7 +20,7 @@ def free_port() -> int:
             if os.uname().sysname == "Linux":  # other systems have no names without a file
                 name.bind(f"\0laila-test-port-{port}")
             with socket.create_server(("127.0.0.1", port)):
-                _taken.append(name)
+                reservations.append(name)
                 return port
         except OSError:
             name.close()

@@ -3,7 +3,9 @@
 The tests of a file, or with the same `xdist_group` mark, run one after another in one worker. Tests marked `long` begin
 first, each for itself: begun last, one of them would keep one worker busy after all others have ended. Those marked
 `container` begin when `./tools/test`, which prepares the engine and its images beside the other tests, has probably
-finished that. Tests marked `alone` run at the end, when all other workers have ended.
+finished that. Tests marked `alone` run at the end, when all other workers have ended. `--soak-seed` shuffles the rest.
+
+How many workers run at once depends on the machine's load: see admission.py.
 """
 
 from __future__ import annotations
@@ -11,13 +13,17 @@ from __future__ import annotations
 import contextlib
 import fcntl
 import os
+import random
 import signal
 import zlib
+from collections.abc import Generator
 from enum import IntEnum, auto
 from pathlib import Path
 from typing import IO, Any
 
 import pytest
+
+from tests.support.admission import Admission
 
 EARLY = (
     "tests/locks/",
@@ -33,10 +39,13 @@ PREPARING = Path(__file__).parents[2] / ".build" / "containers.lock"
 """Held by tools/test for as long as it prepares the containers."""
 DATA_PACKAGES = pytest.mark.xdist_group("data packages")
 """For tests that import torch and the like. Side by side in a new environment, each of them would compile these."""
+CORDONS = pytest.mark.xdist_group("cordons")
+"""For tests that cordon a machine of the cluster. It has two, and the other tests' pods need one."""
 _MACHINE = "machine.lock"
 """Each worker shares this lock until its last fixture has ended."""
 
 _machine = pytest.StashKey[IO[bytes]]()
+_admission = pytest.StashKey[Admission]()
 _worker_pids: list[int] = []
 
 
@@ -61,17 +70,32 @@ def _group(item: pytest.Item) -> str:
     return f"container {name}" if item.get_closest_marker("container") else name
 
 
-def _turn(group: str, items: list[pytest.Item]) -> tuple[Turn, int]:
-    """Groups are shuffled, always in the same way: neighbours tend to wait at the same time, or to compute."""
-    shuffled = zlib.crc32(group.encode())
-    is_long = any(item.get_closest_marker("long") for item in items)
+def _turn(group: str, items: list[pytest.Item]) -> Turn:
+    is_long = _count_long(items) > 0
     if group == "alone":
-        return Turn.ALONE, shuffled
+        return Turn.ALONE
     if group.startswith("container "):
-        return Turn.LONG_IN_CONTAINERS if is_long else Turn.CONTAINERS, shuffled
+        return Turn.LONG_IN_CONTAINERS if is_long else Turn.CONTAINERS
     if is_long or items[0].nodeid.startswith(EARLY):
-        return Turn.LONG if is_long else Turn.EARLY, shuffled
-    return Turn.OTHERS if shuffled % 3 else Turn.FIRST_THIRD, shuffled
+        return Turn.LONG if is_long else Turn.EARLY
+    return Turn.OTHERS if zlib.crc32(group.encode()) % 3 else Turn.FIRST_THIRD
+
+
+def _count_long(items: list[pytest.Item]) -> int:
+    return sum(1 for item in items if item.get_closest_marker("long"))
+
+
+def _order(groups: dict[str, list[pytest.Item]], seed: int | None) -> list[str]:
+    """Within a turn, groups are shuffled in a fixed way: neighbours tend to wait at the same time, or to compute."""
+
+    def position(group: str) -> tuple[Turn, int, int]:
+        return _turn(group, groups[group]), -_count_long(groups[group]), zlib.crc32(group.encode())
+
+    order = sorted(groups, key=position)
+    if seed is not None:
+        random.Random(seed).shuffle(order)  # noqa: S311  no secret
+        order.sort(key=lambda group: group == "alone")
+    return order
 
 
 def _is_worker(config: pytest.Config) -> bool:
@@ -86,9 +110,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     for item in items:
         groups.setdefault(group := _group(item), []).append(item)
         item.add_marker(pytest.mark.xdist_group(group))
-    items[:] = [
-        item for _, members in sorted(groups.items(), key=lambda pair: _turn(*pair)) for item in members
-    ]
+    order = _order(groups, config.getoption("--soak-seed", None))
+    items[:] = [item for group in order for item in groups[group]]
 
 
 @pytest.hookimpl(optionalhook=True)
@@ -104,15 +127,31 @@ def pytest_sessionstart(session: pytest.Session) -> None:
         config.stash[_machine] = file = Path(config.option.basetemp).with_name(_MACHINE).open("a+b")
         config.add_cleanup(file.close)
         fcntl.lockf(file, fcntl.LOCK_SH)
+    if _is_worker(config) and os.uname().sysname == "Linux":
+        admission = Admission(Path(config.option.basetemp).parent, minimum=len(os.sched_getaffinity(0)))
+        config.stash[_admission] = admission
+        config.add_cleanup(admission.close)
 
 
-@pytest.hookimpl(tryfirst=True)
-def pytest_runtest_setup(item: pytest.Item) -> None:
+def _wait_for_containers() -> None:
+    with contextlib.suppress(FileNotFoundError), PREPARING.open() as file:
+        fcntl.flock(file, fcntl.LOCK_SH)
+
+
+@pytest.hookimpl(wrapper=True, tryfirst=True)
+def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
+    """Wait before the test begins, so that its duration does not include this."""
+    admission = item.config.stash.get(_admission, None)
     if item.get_closest_marker("container"):
-        with contextlib.suppress(FileNotFoundError), PREPARING.open() as file:
-            fcntl.flock(file, fcntl.LOCK_SH)
-    if _is_worker(item.config) and _group(item) == "alone":
-        fcntl.lockf(item.config.stash[_machine], fcntl.LOCK_EX)
+        if admission is not None:
+            admission.leave()
+        _wait_for_containers()
+    if admission is not None:
+        if _group(item) == "alone":
+            admission.leave()
+            fcntl.lockf(item.config.stash[_machine], fcntl.LOCK_EX)
+        admission.wait()
+    return (yield)
 
 
 class _Interrupts:

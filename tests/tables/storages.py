@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import atexit
 import contextlib
-import functools
 import uuid
 from collections.abc import Iterator
 from pathlib import Path
@@ -18,6 +17,7 @@ from tests.locks.servers import DurablePostgresServer, RedisServer, started
 from tests.peering.support import node
 from tests.pools.s3_server import shared_server
 from tests.pools.seaweedfs import shared_seaweed
+from tests.support.leaks import for_the_session
 
 POSTGRES = pytest.param("postgres", marks=pytest.mark.real)
 S3 = pytest.param("s3", marks=[pytest.mark.real, pytest.mark.xdist_group("s3")])
@@ -25,7 +25,7 @@ SEAWEEDFS = pytest.param("seaweedfs", marks=[pytest.mark.real, pytest.mark.xdist
 REDIS = pytest.param("redis", marks=pytest.mark.real)
 
 
-@functools.cache
+@for_the_session
 def postgres_server() -> DurablePostgresServer:
     server = started(DurablePostgresServer)
     atexit.register(server.close)
