@@ -8,6 +8,7 @@ import contextvars
 import fcntl
 import json
 import os
+import select
 import signal
 import subprocess
 import sys
@@ -52,9 +53,9 @@ class TestFlock(LockConformance):
         """However long the writer waits, because its heartbeat goes on."""
         clock = ManualClock()
         with (
+            ThreadPoolExecutor(1) as pool,
             connect(url, clock=clock) as service,
             connect(url, clock=clock) as another,
-            ThreadPoolExecutor(1) as pool,
         ):
             with service.lock("a").shared():
                 writing = pool.submit(another.lock("a").acquire)
@@ -68,15 +69,15 @@ class TestFlock(LockConformance):
         clock = ManualClock()
         stopped = ManualClock()
         with (
+            ThreadPoolExecutor(1) as pool,
             connect(url, clock=clock) as service,
             connect(url, clock=stopped) as another,
-            ThreadPoolExecutor(1) as pool,
         ):
             with service.lock("a").shared():
                 writing = pool.submit(another.lock("a").acquire)
                 stopped.until_waiting(1)
                 began = clock.now()
-                clock.run(partial(service.lock("a").acquire, shared=True)).release()
+                clock.run(partial(service.lock("a").acquire, shared=True), limit=2 * STALLED_AFTER).release()
                 assert clock.now() - began == pytest.approx(STALLED_AFTER, abs=0.1)
             writing.result(SOON).release()
 
@@ -581,6 +582,7 @@ class TestQueue:
             assert process.stdout.readline() == b"waiting\n"
             wait_until(lambda: has_waiters(place))
             process.send_signal(signal.SIGINT)
+            assert select.select([process.stdout], [], [], SOON)[0], "it goes on waiting"
             assert process.stdout.readline() == b"interrupted\n"
             hold.release()
             service.lock("a").acquire(SOON).release()

@@ -261,9 +261,10 @@ class TestKubernetesLock(ExpiringLeases, ServedLock):
         """The holder's lease counts from its own beat, not from a waiter's later write."""
         with Locker(api.at(ttl=LONG_TTL)) as holder:
             holder("acquire", "a", SOON)
+        written = state_of(api.leases()[0], "laila/locks/a").queue[0].written
 
         def acquire_later(seconds: float, timeout: float) -> None:
-            api.behavior(clock_offset=seconds)
+            api.behavior(clock_offset=written + seconds - time.time())
             clock = SuspendableClock()
             clock.suspend(seconds)
             with connect(api.at(), clock=clock) as service:

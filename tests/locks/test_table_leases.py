@@ -69,8 +69,9 @@ def test_a_hold_outlives_its_lease(connect: Connect, clock: ManualClock, shared:
 def test_a_waiter_keeps_its_place_for_longer_than_its_lease(connect: Connect, clock: ManualClock) -> None:
     hold = connect().lock("a").acquire(0)
     first = clock.submit(connect().lock("a").acquire)
-    clock.advance(2 * TTL)
+    clock.advance(TTL / 2)
     second = clock.submit(connect().lock("a").acquire)
+    clock.advance(0.9 * TTL)
     hold.release()
     clock.advance(0)
     assert (first.done(), second.done()) == (True, False)
