@@ -158,9 +158,12 @@ def test_spreading_does_not_split_clients_between_different_pools() -> None:
     pools = [MemoryPool(), MemoryPool()]
     with serving(*pools) as (address, nodes):
         connect_to_all(nodes)
+        ids = set()
         for number in range(30):
             with open_table(address, SECRET) as table, contextlib.suppress(BadConfig):
+                ids.add(table.info().id)
                 table.put(f"tasks/{number}", None)
+        assert len(ids) == 1
         assert not all(pool.table.names("tasks") for pool in pools)
 
 
