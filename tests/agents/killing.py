@@ -21,7 +21,7 @@ from typing import Any
 
 from laila.agents import DistributedAgent
 from laila.maif import load_maif
-from tests.agents.support import seed_class
+from tests.agents.seed import seed_class
 from tests.stores.shared.killing import OUR_CODE, in_child, kill_me_at, killed, read_all
 
 _LIVES = 6

@@ -1,4 +1,4 @@
-"""The seed's class as a negative control, and what tests do to files."""
+"""What the tests of agents share: identities, counters, and what they do to files."""
 
 from __future__ import annotations
 
@@ -15,17 +15,7 @@ from laila.artifacts import TrustSet
 from laila.system.identity import Identity
 
 ROOT = Path(__file__).parents[2]
-SEED = ROOT / "tests" / "seeds" / "multi_node.py"
 WAIT_TIMEOUT = 60.0
-
-
-def seed_class() -> Any:
-    """`DistributedAgent` as the seed's author wrote it."""
-    source, usage, _ = SEED.read_text(encoding="utf-8").partition("# Usage")
-    assert usage, "the seed's program has no usage at its end any more"
-    names: dict[str, Any] = {}
-    exec(compile(source, str(SEED), "exec"), names)  # noqa: S102  # the program under test
-    return names["DistributedAgent"]
 
 
 def _may_mount() -> bool:

@@ -33,7 +33,8 @@ from laila.errors import (
 )
 from laila.system.identity import Identity
 from laila.system.secret import new_secret
-from tests.agents.support import Nodes, flip, ids, seed_class
+from tests.agents.seed import seed_class
+from tests.agents.support import Nodes, flip, ids
 from tests.support.clock import ManualClock
 from tests.support.system_calls import Stopped, failing
 

@@ -8,7 +8,7 @@ import pytest
 
 from laila.agents import DistributedAgent, summary
 from laila.agents.directory import AgentDirectory
-from tests.agents.support import seed_class
+from tests.agents.seed import seed_class
 from tests.support.effort import amount
 
 AGENTS = amount(60, 500)

@@ -12,7 +12,8 @@ from laila.agents import DistributedAgent
 from laila.agents.records import Registration
 from laila.agents.signed_files import FencedHold
 from laila.maif import load_maif
-from tests.agents.support import SEED, ids, seed_class
+from tests.agents.seed import SEED, seed_class
+from tests.agents.support import ids
 from tests.stores.shared.child import Child, at_once, run
 from tests.support.effort import amount
 
@@ -20,7 +21,7 @@ Make = Callable[..., DistributedAgent]
 
 REGISTER_MANY = """
 import sys
-from tests.agents.support import seed_class
+from tests.agents.seed import seed_class
 from laila.agents import DistributedAgent
 kind, shared, number, each = sys.argv[1:]
 print("ready", flush=True)
@@ -169,7 +170,7 @@ def test_what_the_seed_saves_in_between_is_kept(
 def test_seed_and_ours_side_by_side(shared: Path, make: Make) -> None:
     """While the seed's code registers and registers, ours lose nothing."""
     code = (
-        "import sys\nfrom tests.agents.support import seed_class\n"
+        "import sys\nfrom tests.agents.seed import seed_class\n"
         "for n in range(30):\n    seed_class()(f'noise-{n % 5}', sys.argv[1]).register()"
     )
     with Child(code, shared) as noise:

@@ -24,7 +24,8 @@ from laila.system.files.mounts import mount_of
 from laila.system.identity import Identity
 from laila.system.keyring import Role
 from laila.system.secret import new_secret
-from tests.agents.support import ids, mounts, seed_class, task_statuses
+from tests.agents.seed import seed_class
+from tests.agents.support import ids, mounts, task_statuses
 from tests.stores.shared.child import run
 from tests.stores.shared.mounts import mounted
 from tests.support.clock import ManualClock

@@ -36,7 +36,8 @@ from laila.locks.volumecheck.probe_directory import keep
 from laila.system.files.volume_verdict import UNSAFE, VolumeVerdict, assess
 from laila.system.identity import Identity
 from laila.system.secret import new_secret
-from tests.agents.support import Nodes, flip, ids, mounts, seed_class
+from tests.agents.seed import seed_class
+from tests.agents.support import Nodes, flip, ids, mounts
 from tests.stores.shared.child import at_once, run
 from tests.stores.shared.mounts import mounted
 from tests.support.clock import ManualClock
@@ -422,7 +423,7 @@ import os, sys
 from pathlib import Path
 from laila.agents import DistributedAgent
 from laila.errors import StorageError
-from tests.agents.support import seed_class
+from tests.agents.seed import seed_class
 shared = Path(sys.argv[1])
 agent = DistributedAgent("worker-1", shared, expiry=3600)
 agent.register()

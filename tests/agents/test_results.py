@@ -33,7 +33,8 @@ from laila.errors import (
     UntrustedSigner,
 )
 from laila.system.identity import Identity
-from tests.agents.support import WAIT_TIMEOUT, Nodes, counted, flip, mounts, seed_class
+from tests.agents.seed import seed_class
+from tests.agents.support import WAIT_TIMEOUT, Nodes, counted, flip, mounts
 from tests.stores.shared.child import at_once, run
 from tests.stores.shared.mounts import with_mounts
 from tests.support.clock import ManualClock

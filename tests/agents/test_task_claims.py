@@ -24,7 +24,8 @@ from laila.errors import (
 )
 from laila.system.identity import Identity
 from laila.system.secret import new_secret
-from tests.agents.support import WAIT_TIMEOUT, counted, flip, ids, seed_class, task_statuses
+from tests.agents.seed import seed_class
+from tests.agents.support import WAIT_TIMEOUT, counted, flip, ids, task_statuses
 from tests.support.clock import ManualClock
 from tests.support.forked import Forked
 

@@ -304,6 +304,28 @@ def test_the_task_of_a_dead_worker_is_taken_over(timed_agent: Make, clock: Manua
     assert outcome.result(0) == (1, 0, 0, 1)
 
 
+@pytest.mark.long
+@pytest.mark.xdist_group("s3")
+def test_on_every_server_a_claim_ends_after_the_default_expiry(shared: Path) -> None:
+    """The one test that waits for a real expiry, on all storages at the same time."""
+    with contextlib.ExitStack() as stack:
+        kinds = ("nodes", "postgres", "redis", "s3")
+        storages = [shared, *(stack.enter_context(opened_storage(kind, shared.parent)) for kind in kinds)]
+        takeovers = {}
+        for storage in storages:
+            alive, dead, worker = (
+                stack.enter_context(DistributedAgent(name, storage, secret=SECRET))
+                for name in ("alive", "dead", "worker")
+            )
+            assert alive.start_heartbeat().claim_task("kept")
+            dead.register()
+            assert dead.claim_task("left")
+            takeovers[worker] = running(worker, lambda task: None, ["left"])
+        for worker, takeover in takeovers.items():
+            assert takeover.result(DEFAULT_EXPIRY + WAIT_TIMEOUT) == (1, 0, 0, 1), worker
+            assert task_statuses(worker) == {"kept": "running", "left": "finished"}, worker
+
+
 @pytest.mark.parametrize("storage", ["memory"], indirect=True)
 def test_a_heartbeat_ends_the_claim_of_a_lost_result(agent_in: Make, storage: Pool) -> None:
     first = agent_in("first").start_heartbeat()
@@ -559,14 +581,14 @@ def test_a_terminal_shows_the_progress_and_may_go_away(shared: Path, setting: st
     terminal, device = pty.openpty()
     environ = os.environ | {"TERM": "xterm", "COLUMNS": "120", "LAILA_PROGRESS": setting}
     command = [sys.executable, "-c", WORKER, shared]
-    with subprocess.Popen(command, stdout=device, stderr=device, env=environ) as worker:
+    with Forked(command, stdout=device, stderr=device, env=environ) as worker:
         os.close(device)
         shown = b""
         while b"working\r\n" not in shown:
             shown += os.read(terminal, 4096)
         os.close(terminal)
-        worker.terminate()
-    assert worker.returncode == 143
+        worker.send_signal(signal.SIGTERM)
+        assert worker.wait(WAIT_TIMEOUT) == 143
     if setting == "0":
         assert shown == b"working\r\n"
     else:

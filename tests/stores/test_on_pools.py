@@ -37,7 +37,6 @@ from laila.maif import load_maif
 from laila.pools import Pool
 from laila.pools.lock_queue import LockQueue
 from laila.pools.table import ANY_VERSION, PoolTable
-from laila.replication import timeouts
 from laila.system.identity import Identity
 from laila.tables import retrying_table
 from tests.peering.support import SECRET
@@ -226,8 +225,7 @@ def test_writers_get_the_lock_in_order_of_arrival(users: Users) -> None:
     assert users.storage.table.names("edits") == []
 
 
-def test_a_lock_names_its_holder(users: Users, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(timeouts, "LEASE", 3600.0)
+def test_a_lock_names_its_holder(users: Users) -> None:
     store = users.store(node="one")
     with store.edit("plan", create=True):
         assert store.holder("plan").purpose == "editing"
@@ -400,6 +398,7 @@ def test_a_watch_and_the_wait_for_a_result_do_not_poll(users: Users, monkeypatch
         assert plan.result(60).texts == ["one"]
         assert result.result(60)["result"] == awaited.result(60)["result"] == {"done": True}
     assert isinstance(never.exception(60), Closed)
+    clock.advance(60)  # the thread of the pool's lock queues ends after it has been idle
 
 
 def test_a_task_takes_two_requests(users: Users, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -11,7 +11,6 @@ import shutil
 import subprocess
 import sys
 import threading
-import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -256,9 +255,16 @@ def test_threads_begin_once_on_an_exchanged_disk(tmp_path: Path, monkeypatch: py
 
         def begin_slowly(root: Path, *more: Any) -> FormatFile:
             times.append(root)
-            time.sleep(0.2)
+            wait_until(lambda: len(arrived) == 4)
             return FormatFile(root, *more)
 
+        def note_arrival(path: Path) -> object:
+            arrived.add(threading.get_ident())
+            return identity(path)
+
+        arrived: set[int] = set()
+        identity = filesystem_module.identity
+        monkeypatch.setattr(filesystem_module, "identity", note_arrival)
         monkeypatch.setattr(filesystem_module, "FormatFile", begin_slowly)
         pool.backend._identity = (0, 0)
         with ThreadPoolExecutor(4) as threads:

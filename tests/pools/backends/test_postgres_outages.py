@@ -264,7 +264,7 @@ def test_behind_a_pooler_a_holder_renews_its_lock_until_it_vanishes(server, admi
     for pooler in running(PgBouncer, server, pool_mode="session"):
         with (
             Vanishing(pooler.port, 1 << 30) as link,
-            connect(pooler.url.replace(f":{pooler.port}", f":{link.port}"), ttl=2) as doomed,
+            connect(pooler.url.replace(f":{pooler.port}", f":{link.port}")) as doomed,
             connect(server.url) as other,
         ):
             hold = doomed.lock("a").acquire(WAIT_TIMEOUT)

@@ -10,10 +10,12 @@ import pytest
 from laila import constant, errors
 from laila.pools import S3Pool
 from laila.pools.backends import s3 as s3_module
+from laila.pools.backends import s3_client
 from laila.pools.backends.s3_listing import listing
 from laila.pools.record_format import file_name, pack
-from tests.locks.servers import PASSWORD, started
+from tests.locks.servers import PASSWORD
 from tests.pools.pool_conformance import content, record
+from tests.pools.proxies import MovingAddress
 from tests.pools.s3_server import BUCKET, S3Server, shared_server
 from tests.pools.served_conformance import ServedPoolConformance
 from tests.support.effort import amount
@@ -25,6 +27,12 @@ pytestmark = [pytest.mark.real, pytest.mark.xdist_group("s3")]
 @pytest.fixture(scope="module")
 def server() -> S3Server:
     return shared_server()
+
+
+class Front(MovingAddress):
+    """A port of the shared server that a test may stop. A server of its own would take seconds to start."""
+
+    stop = close = MovingAddress.server_close
 
 
 @pytest.mark.thorough(
@@ -61,9 +69,16 @@ class TestS3Pool(ServedPoolConformance):
         None  # there the look before it has no answer
     )
 
+    @pytest.fixture(autouse=True)
+    def _retries_without_delay(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        """botocore sleeps between the attempts itself, so no clock can shorten that."""
+        for module in (s3_module, s3_client):
+            monkeypatch.setattr(module, "retry_delay", lambda attempts: 0.001)
+
     def protected(self) -> tuple[Any, str, str]:
-        server = started(S3Server)
-        return server, server.url, server.url.replace(PASSWORD, PASSWORD[::-1])
+        front = Front(self.server.port)
+        url = self.server.at(pool="secrets").replace(f":{self.server.port}", f":{front.port}")
+        return front, url, url.replace(PASSWORD, PASSWORD[::-1])
 
     def refused(self, wrong: str) -> list[str]:
         return []  # moto's server asks nobody who he is

@@ -79,7 +79,7 @@ def test_holders_and_waiters_follow_in_postgres(pair: Pair) -> None:
         closing(psycopg.connect(pair.old.url, autocommit=True)) as paused_holder,
         connect(pair.url) as readers,
         connect(pair.url) as holders,
-        connect(pair.url, ttl=2) as waiters,
+        connect(pair.url) as waiters,
     ):
         shared = readers.lock("read").acquire(0, shared=True)
         hold = holders.lock("held").acquire(0)

@@ -236,6 +236,8 @@ def test_idle_waits_send_no_requests(cluster: Cluster, monkeypatch: pytest.Monke
         return submit(node, store, request)
 
     api, other, sent, submit = through(cluster, "direct"), cluster.peer(cluster.members[0]), [], remote.Call
+    # A new client changes its route once it has heard from the leader. A watch then uses the feed for 20 s.
+    wait_until(lambda: len(api.memory.alpha_pool.backend.client.transport._views) == len(cluster.members))
     monkeypatch.setattr(remote, "Call", record)
     names = [f"k{number}" for number in range(20)]
     with ThreadPoolExecutor(len(names) + 1) as threads:
@@ -254,7 +256,7 @@ def test_idle_waits_send_no_requests(cluster: Cluster, monkeypatch: pytest.Monke
         finally:
             other.memorize([constant(name, nickname=name) for name in names]).wait()
         assert [wait.result().data for wait in waits] == names
-        assert watch.result(10).data in names
+        assert watch.result().data in names
 
 
 @pytest.mark.parametrize("polls", [128, 0], ids=["at the leader", "on the feed"])
@@ -328,7 +330,7 @@ def test_expiry_leaves_no_rows(
     assert laila.exists(["v", "v@evolution=1"], pool=pool).data == [False, False]
     assert laila.remember(manifest, pool=pool).data == [0, "by id", "own"]
     laila.forget(manifest, pool=pool).wait()
-    wait_until(lambda: not pool.count(), "no rows", timeout=10)
+    wait_until(lambda: not pool.count(), "no rows")
 
 
 def test_a_variable_keeps_only_the_rows_of_its_history(pool: ReplicatedPool) -> None:

@@ -28,7 +28,6 @@ from laila.errors import (
 )
 from laila.maif import load_maif
 from laila.node.renewal import TableRenewal
-from laila.replication import timeouts
 from laila.replication.client import Client
 from laila.stores import rows
 from laila.system.identity import Identity
@@ -131,7 +130,7 @@ def test_a_watch_gets_every_version_of_another_program(store: ReplicatedStore, p
     with ReplicatedStore(places) as other, ThreadPoolExecutor(1) as thread:
         waiting = thread.submit(next, watched)
         other.save("plan", artifact("two"))
-        assert waiting.result(20).texts == ["two"]
+        assert waiting.result().texts == ["two"]
         other.save("plan", artifact("three"))
         other.remove("plan")
         other.save("plan", artifact("four"))
@@ -200,9 +199,8 @@ def test_an_edit_names_the_holder_that_it_waited_for(
 
 @pytest.mark.real
 def test_the_lock_of_a_killed_editor_expires(store: ReplicatedStore, places: list[Path]) -> None:
-    program = f"""
-import sys, laila, {timeouts.__name__} as timeouts
-timeouts.LEASE = 0.3
+    program = """
+import sys, laila
 with laila.ReplicatedStore(sys.argv[1:]).edit("plan"):
     print("locked", flush=True), input()
 """

@@ -5,11 +5,11 @@ from __future__ import annotations
 import contextlib
 import os
 import signal
-import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
+from redis import Redis
 
 from laila.artifacts import Artifact
 from laila.errors import LockError, LockLost, LockTimeout, NotAnArtifact
@@ -17,6 +17,7 @@ from laila.maif import create_maif, load_maif
 from laila.stores.shared import SharedArtifactStore
 from tests.locks.servers import RedisServer, running
 from tests.stores.shared.child import Child
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.real
 
@@ -40,11 +41,11 @@ with SharedArtifactStore(sys.argv[1], sys.argv[2], locks=sys.argv[3] or None) as
 """
 
 STOPPED_AT_THE_RENAME = """
-import os, signal, sys
+import sys
 def stop_before(event, arguments):
     if event == "os.rename" and str(arguments[1]).endswith("doc.maif"):
         print("about to rename", flush=True)
-        os.kill(os.getpid(), signal.SIGSTOP)
+        input()
 sys.addaudithook(stop_before)
 """
 
@@ -56,26 +57,26 @@ def server() -> Iterator[RedisServer]:
 
 @pytest.fixture
 def redis(server: RedisServer, request: pytest.FixtureRequest) -> str:
-    """Leases of three seconds: a busy machine may keep a living holder from renewing one of a second."""
-    return f"{server.url}?ttl=3&prefix={abs(hash(request.node.nodeid))}/"
+    """Leases that end only by `end_lease`."""
+    return f"{server.url}?ttl=3600&prefix={abs(hash(request.node.nodeid))}/"
 
 
 @contextlib.contextmanager
 def stopped(child: Child) -> Iterator[None]:
+    status = Path(f"/proc/{child.process.pid}/stat")
     child.process.send_signal(signal.SIGSTOP)
     try:
-        wait_until_stopped(child)
+        wait_until(lambda: status.read_text().rpartition(")")[2].split()[0] == "T")
         yield
     finally:
         child.process.send_signal(signal.SIGCONT)
 
 
-def wait_until_stopped(child: Child) -> None:
-    status = Path(f"/proc/{child.process.pid}/stat")
-    deadline = time.monotonic() + WAIT_TIMEOUT
-    while status.read_text().rpartition(")")[2].split()[0] != "T":
-        assert time.monotonic() < deadline
-        time.sleep(0.01)
+def end_lease(server: RedisServer) -> None:
+    """Do what the server does when the lease of the one holder expires. tests/locks waits for a real one."""
+    with Redis(port=server.port) as admin:
+        (holder,) = admin.scan_iter(_type="hash")
+        admin.delete(holder)
 
 
 def texts(store: SharedArtifactStore) -> list[str]:
@@ -195,21 +196,21 @@ def test_a_version_that_comes_in_while_an_edit_begins_is_not_mixed_up(
 
 
 def test_a_stopped_holder_of_a_lease_is_overtaken_and_cannot_publish(
-    open_store: Open, redis: str, tmp_path: Path
+    open_store: Open, server: RedisServer, redis: str, tmp_path: Path
 ) -> None:
     store = open_store(locks=redis, timeout=WAIT_TIMEOUT)
     store.create("doc", "first")
     with Child(EDITING, store.shared_path, tmp_path / "cache", redis) as child:
         assert child.hear() == "holding"
-        with stopped(child):
-            store.add("doc", "by the successor")
+        end_lease(server)
+        store.add("doc", "by the successor")
         child.say()
         assert child.hear().startswith("LockLost")
     assert texts(store) == ["first", "by the successor"]
 
 
 def test_one_stopped_between_its_last_check_and_the_rename_is_refused_by_the_file_system(
-    open_store: Open, redis: str, tmp_path: Path
+    open_store: Open, server: RedisServer, redis: str, tmp_path: Path
 ) -> None:
     store = open_store(locks=redis, timeout=WAIT_TIMEOUT)
     store.create("doc", "first")
@@ -217,9 +218,9 @@ def test_one_stopped_between_its_last_check_and_the_rename_is_refused_by_the_fil
         assert child.hear() == "holding"
         child.say()
         assert child.hear() == "about to rename"
-        wait_until_stopped(child)
+        end_lease(server)
         store.add("doc", "by the successor")
-        child.process.send_signal(signal.SIGCONT)
+        child.say()
         assert child.hear().startswith("LockLost")
     assert texts(store) == ["first", "by the successor"]
 
@@ -231,7 +232,7 @@ def test_a_lock_service_that_is_away(
     store.create("doc", "first")
     server.signal(signal.SIGSTOP)
     try:
-        impatient = open_store(locks=f"{redis}&timeout=1", timeout=1.0)
+        impatient = open_store(locks=f"{redis}&timeout=0.1", timeout=0)
         with pytest.raises(LockError):
             impatient.create("doc", "second")
         assert texts(impatient) == ["first"], "reading needs no lock service"

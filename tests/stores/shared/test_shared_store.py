@@ -5,9 +5,9 @@ from __future__ import annotations
 import subprocess
 import sys
 import threading
-import time
 from collections.abc import Callable
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -22,7 +22,9 @@ from laila.errors import (
 )
 from laila.maif import create_maif, load_maif
 from laila.stores.shared import SharedArtifactStore
+from laila.stores.shared.store_locks import StoreLocks
 from tests.stores.shared.seed import PROGRAM, naive_store
+from tests.support.clock import ManualClock
 
 Open = Callable[..., SharedArtifactStore]
 ESCAPES = (
@@ -304,7 +306,7 @@ def test_a_file_removed_in_a_locked_block_is_removed(
 
 
 def test_readers_wait_for_a_program_that_writes_in_place(
-    store: SharedArtifactStore, another: SharedArtifactStore
+    store: SharedArtifactStore, another: SharedArtifactStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The file is torn while such a program writes it; a reader that found it so waits for the lock."""
     store.create("doc", "one")
@@ -322,17 +324,20 @@ def test_readers_wait_for_a_program_that_writes_in_place(
                 go_on.wait(60)
                 file.write(whole[700:])
 
+    def shared_lock(*arguments: Any) -> Any:
+        go_on.set()
+        return real(*arguments)
+
+    real = StoreLocks.shared
     writer = threading.Thread(target=write_in_place)
     writer.start()
     assert begun.wait(60)
-    timer = threading.Timer(0.2, go_on.set)
-    timer.start()
+    monkeypatch.setattr(StoreLocks, "shared", shared_lock)
     try:
         assert texts(another, "doc") == ["two"]
     finally:
         go_on.set()
         writer.join(60)
-        timer.join(60)
 
 
 # -- names ---------------------------------------------------------------------------------------------
@@ -452,19 +457,27 @@ def test_asking_again_in_an_editing_thread_is_an_error_not_a_deadlock(store: Sha
 
 
 def test_the_holder_is_reported(store: SharedArtifactStore, open_store: Open) -> None:
-    quick = open_store(timeout=0.05, node="reader")
+    quick = open_store(timeout=0, node="reader")
     with store.edit("doc", create=True):
         holder = quick.holder("doc")
         assert holder is not None
         assert "editing" in str(holder)
         with pytest.raises(LockTimeout, match="editing"):
             quick.create("doc", "two")
-    end = time.monotonic() + 60
-    # The waiter that gave up gets the lock for an instant, possibly after a look that found it free.
-    while (holder := store.holder("doc")) is not None and time.monotonic() < end:
-        time.sleep(0.01)
-    assert holder is None
-    open_store(timeout=10, node="reader").create("doc", "two")
+    assert store.holder("doc") is None
+    quick.create("doc", "two")
+
+
+def test_a_watch_ends_when_no_version_has_come_for_its_timeout(store: SharedArtifactStore) -> None:
+    clock = store._clock = ManualClock()
+    versions = clock.submit(lambda: [found.texts for found in store.watch("doc", timeout=10)])
+    for text in ("one", "two"):
+        clock.advance(9)
+        store.create("doc", text)
+    clock.advance(9)
+    assert not versions.done()
+    clock.advance(2)
+    assert versions.result(0) == [["one"], ["two"]]
 
 
 def test_a_closed_store_says_so(store: SharedArtifactStore) -> None:
