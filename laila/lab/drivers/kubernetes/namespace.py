@@ -291,6 +291,8 @@ class RunNamespace:
                 with contextlib.suppress(LabError):  # it only saves time
                     self._end_pods()
                 cluster.find("delete its namespace", cluster.core.delete_namespace, self._name)
+                with contextlib.suppress(LabError):  # so does this
+                    self._delete_claims()
         wait_until(lambda: not self._exists() and not self.leftovers(), REMOVAL_TIMEOUT, interval=0.3)
 
     def _end_pods(self) -> None:
@@ -309,6 +311,15 @@ class RunNamespace:
 
         if not wait_until(lambda: delete_all(1), REMOVAL_TIMEOUT / 4, interval=0.5):
             delete_all(0)
+
+    def _delete_claims(self) -> None:
+        """Delete the claims during the 5 s before the cluster begins to empty the namespace.
+
+        A claim has a finalizer, so it outlives its deletion for a moment. If the namespace controller sees that, it
+        waits 8 s before it looks again.
+        """
+        delete = self._cluster.core.delete_collection_namespaced_persistent_volume_claim
+        self._cluster.request("delete its claims", delete, self._name)
 
     def leftovers(self) -> list[str]:
         outside = list(self._own_objects())
