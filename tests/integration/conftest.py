@@ -65,7 +65,7 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
 
 def marks_of(deployment: Deployment) -> list[pytest.MarkDecorator]:
     if deployment.driver == "kubernetes":
-        return [pytest.mark.real, pytest.mark.kubernetes]
+        return [pytest.mark.real, pytest.mark.kubernetes, pytest.mark.xdist_group(deployment.name)]
     marks = [pytest.mark.real, pytest.mark.smoke, pytest.mark.long]
     if deployment.driver == "process":
         return [*marks, pytest.mark.xdist_group(deployment.name)]

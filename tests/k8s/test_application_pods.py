@@ -21,6 +21,7 @@ from laila.testing import Lab
 from tests.k8s.drills.release import IMAGE, REPORTS
 from tests.support import labs
 
+pytestmark = pytest.mark.xdist_group("shop")
 LAILA_NODES = ("laila-0", "laila-1", "laila-2")
 SERVER = """
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer

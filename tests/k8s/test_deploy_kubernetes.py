@@ -66,6 +66,7 @@ def shell(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFacto
         yield shell
 
 
+@pytest.mark.xdist_group("one release")
 class TestOneRelease:
     def test_scale(self, shell: UserShell) -> None:
         assert "laila://laila-4." in shell.follow("Scale")

@@ -34,7 +34,10 @@ from tests.k8s.drills.release import (
     run,
 )
 from tests.k8s.drills.table import Row
+from tests.support.scheduling import CORDONS
 
+SHARED = pytest.mark.xdist_group("drills")
+"""The drills that use one release."""
 FIVE = [f"laila-{number}" for number in range(5)]
 THREE = FIVE[:3]
 
@@ -106,6 +109,7 @@ def crash_looping(release: Release, pod: str) -> Iterator[None]:
 # -- scaling
 
 
+@SHARED
 def test_scaling_with_the_helm_value(release: Release) -> None:
     def scale() -> None:
         release.upgrade(replicaCount=5)
@@ -120,6 +124,7 @@ def test_scaling_with_the_helm_value(release: Release) -> None:
     assert containers(release) == before
 
 
+@SHARED
 def test_scaling_down_to_one_node_and_back(release: Release) -> None:
     def scale() -> None:
         for count in (2, 3, 1, 3):
@@ -133,6 +138,7 @@ def test_scaling_down_to_one_node_and_back(release: Release) -> None:
     assert first in containers(release)
 
 
+@SHARED
 def test_kubectl_scale_with_an_eviction(release: Release) -> None:
     """If the two removed pods were still members, the eviction would leave two of five."""
 
@@ -152,6 +158,7 @@ def test_kubectl_scale_with_an_eviction(release: Release) -> None:
 # -- large values
 
 
+@SHARED
 def test_100_mib_through_every_pod(release: Release) -> None:
     value, before = os.urandom(100 << 20), containers(release)
 
@@ -171,6 +178,7 @@ def test_100_mib_through_every_pod(release: Release) -> None:
 # -- stopping pods
 
 
+@SHARED
 def test_may_stop(release: Release) -> None:
     def answers(pod: str) -> tuple[int, int]:
         node = release.lab.nodes[pod]
@@ -193,6 +201,7 @@ def test_may_stop(release: Release) -> None:
     release.drill("may this node stop now?", ask)
 
 
+@SHARED
 def test_a_rollout_while_one_pod_is_crash_looping(release: Release) -> None:
     release.drill("a rollout while one pod is crash-looping", lambda: roll_out(release, held=True))
 
@@ -231,6 +240,7 @@ def start_rollout(release: Release) -> None:
     release.until(has_begun, "the rollout to begin")
 
 
+@CORDONS
 def test_a_node_pool_upgrade(release: Release) -> None:
     def upgrade() -> None:
         saved = {key for key in release.acknowledged() if key.startswith("artifact")}
@@ -243,6 +253,7 @@ def test_a_node_pool_upgrade(release: Release) -> None:
 
 
 @pytest.mark.thorough
+@CORDONS
 def test_a_drain(release: Release) -> None:
     """Of the machine with the most nodes."""
     machines = {name: pod["spec"]["nodeName"] for name, pod in release.pods().items()}
@@ -258,6 +269,7 @@ def test_a_drain(release: Release) -> None:
 # -- the secret, backups and upgrades
 
 
+@SHARED
 def test_a_new_secret(release: Release, tmp_path: Path) -> None:
     laila = Path(sys.executable).with_name("laila")
     options = "--kubernetes", "laila", "--namespace", release.namespace, "--save-old", tmp_path / "old"
@@ -267,6 +279,7 @@ def test_a_new_secret(release: Release, tmp_path: Path) -> None:
     assert containers(release) == before
 
 
+@SHARED
 def test_a_backup_and_its_restore_into_five_members(release: Release, drill_table: list[Row]) -> None:
     """The new release has another secret, and its own writers."""
     backups: list[tuple[dict[str, int], subprocess.CompletedProcess[bytes]]] = []

@@ -17,6 +17,7 @@ from laila.selfcheck.chart import image_values
 from laila.system.files.shipped import CHART
 from tests.k8s.drills.release import IMAGE, REPORTS
 from tests.support.labs import lab
+from tests.support.scheduling import CORDONS
 
 SHORT = ("--workloads", "peering,register:pause=0.05", "--faults", "pause:for=1")
 KEYS = '[{ name = "secret", random = "main" }, { name = "also-accept", source = "/dev/null" }]'
@@ -224,6 +225,7 @@ def documented_faults() -> list[str]:
         pytest.param("chart", "shared-volume", marks=pytest.mark.thorough),
     ],
 )
+@CORDONS
 def test_a_shipped_deployment_passes_every_documented_fault(
     source: str, topology: str, tmp_path: Path
 ) -> None:

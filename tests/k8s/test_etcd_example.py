@@ -9,8 +9,10 @@ import shutil
 from pathlib import Path
 from typing import Any
 
+from tests.support.scheduling import CORDONS
 from tests.testing.examples import pytest_in
 
+pytestmark = CORDONS
 EXAMPLE = Path(__file__).parents[2] / "docs" / "examples" / "etcd"
 
 

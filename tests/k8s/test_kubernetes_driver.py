@@ -28,6 +28,8 @@ from laila.system.host_port import split_address
 from laila.testing import Lab, RuleBasedWorkload, always, operation, unique
 from tests.k8s.killed_lab import kill_lab, wait_for_watchdog
 
+SHARED = pytest.mark.xdist_group("notes")
+"""The tests that use one installation."""
 NOTES = Path(__file__).parent / "notes"
 IMAGE = os.environ.get("LAILA_TEST_IMAGE", "laila-node:dev")
 
@@ -107,6 +109,7 @@ def notes(installed: NotesSystem, monkeypatch: pytest.MonkeyPatch) -> NotesSyste
     return installed
 
 
+@SHARED
 def test_clients_in_a_pod_work_through_faults(notes: NotesSystem) -> None:
     schedule = "kill@store-0,pause@web-0,restart@web-1,isolate@store-0+delete-pod@web-1"
     notes.lab.run("register", faults=schedule, settle=0).check()
@@ -115,11 +118,13 @@ def test_clients_in_a_pod_work_through_faults(notes: NotesSystem) -> None:
         notes.lab.run("register", faults="nofile")
 
 
+@SHARED
 def test_no_service_sends_requests_to_the_pod_of_the_clients(notes: NotesSystem) -> None:
     ready = '-o=jsonpath={.items[*].status.conditions[?(@.type=="Ready")].status}'
     assert notes.kubectl("get", "pods", "--selector=laila.lab/run,notes=allowed", ready) == "False"
 
 
+@SHARED
 def test_a_node_keeps_its_name_address_and_log_in_a_new_pod(notes: NotesSystem) -> None:
     node, pods = notes.lab.nodes["web-0"], notes.driver.require(Pods)
     address, old, other = node.address(8000), pods.pod("web-0"), pods.pod("web-1")
@@ -136,6 +141,7 @@ def test_a_node_keeps_its_name_address_and_log_in_a_new_pod(notes: NotesSystem) 
     assert notes.call("store-0", "/large", large) == large
 
 
+@SHARED
 def test_latency_hits_both_directions_through_a_service(notes: NotesSystem) -> None:
     with notes.lab.fault("latency:ms=500@web-0/store-0"):
         began = time.monotonic()
@@ -143,6 +149,7 @@ def test_latency_hits_both_directions_through_a_service(notes: NotesSystem) -> N
         assert time.monotonic() - began > 1.9, "two round trips: the handshake and the request"
 
 
+@SHARED
 def test_a_network_fault_follows_a_new_pod(notes: NotesSystem, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("laila.lab.faults.restarts.POLL_INTERVAL", 3600)  # a poll may come too late
     with notes.lab.fault("partition@web-0/store-0"):
@@ -152,6 +159,7 @@ def test_a_network_fault_follows_a_new_pod(notes: NotesSystem, monkeypatch: pyte
         assert not notes.works("web-0")
 
 
+@SHARED
 def test_request_faults_hit_forwarded_ports_and_services(notes: NotesSystem) -> None:
     for client, through in (("test", "store-0"), ("web-0", "web-0")):
         with (
@@ -162,6 +170,7 @@ def test_request_faults_hit_forwarded_ports_and_services(notes: NotesSystem) -> 
         assert notes.call("store-0", f"/{client}") == b"written"
 
 
+@SHARED
 def test_network_faults_hit_clients_in_a_pod(notes: NotesSystem) -> None:
     with closing(notes.driver.require(Clients).open("store-0")) as client:
         answers = client.lines()
@@ -178,6 +187,7 @@ def test_network_faults_hit_clients_in_a_pod(notes: NotesSystem) -> None:
     notes.lab.run("register", faults="latency@test/web-0,one-way@store-0/test", settle=0).check()
 
 
+@SHARED
 def test_network_faults_hit_forwarded_ports(notes: NotesSystem, tmp_path: Path) -> None:
     with Lab.start(notes.attaching(tmp_path, "relabel = true"), out=tmp_path) as lab:
         system = NotesSystem(lab)  # it has no client pod
@@ -199,6 +209,7 @@ def test_network_faults_hit_forwarded_ports(notes: NotesSystem, tmp_path: Path) 
                 pass  # it has been proven
 
 
+@SHARED
 def test_an_assertion_outlives_its_container(notes: NotesSystem) -> None:
     node = notes.lab.nodes["store-0"]
     fields = {"message": "a note was saved", "assert_type": "sometimes", "hit": True, "must_hit": True}
@@ -212,6 +223,7 @@ def test_an_assertion_outlives_its_container(notes: NotesSystem) -> None:
     assert "a note was saved" in str(result.result.judgements)
 
 
+@SHARED
 def test_a_damaged_file_is_served_and_then_restored(notes: NotesSystem) -> None:
     note = notes.call("store-0", "/damaged", b"a note of some length")
     for kind in ("flip", "truncate"):
@@ -221,6 +233,7 @@ def test_a_damaged_file_is_served_and_then_restored(notes: NotesSystem) -> None:
 
 
 @pytest.mark.thorough
+@SHARED
 def test_a_node_starts_on_a_damaged_file(notes: NotesSystem) -> None:
     note = notes.call("store-0", "/damaged", b"a note of some length")
     schedule = f"flip:files={b'/damaged'.hex()}@store-0+kill@store-0:delay=5"
@@ -228,6 +241,7 @@ def test_a_node_starts_on_a_damaged_file(notes: NotesSystem) -> None:
     assert notes.call("store-0", "/damaged") == note
 
 
+@SHARED
 def test_the_role_edit_is_enough_unless_pod_security_forbids_helpers(
     notes: NotesSystem, tmp_path: Path
 ) -> None:
@@ -275,6 +289,7 @@ with lab.fault("isolate@web-0"), lab.fault("pause@store-0"), lab.fault("kill@web
 """
 
 
+@SHARED
 def test_an_attached_namespace_recovers_from_a_killed_lab_by_itself(
     notes: NotesSystem, tmp_path: Path
 ) -> None:
@@ -289,6 +304,7 @@ def test_an_attached_namespace_recovers_from_a_killed_lab_by_itself(
 
 
 @pytest.mark.thorough
+@SHARED
 def test_a_lab_that_is_killed_while_it_creates_a_helper_leaves_the_level(
     notes: NotesSystem, tmp_path: Path
 ) -> None:
@@ -303,6 +319,7 @@ def test_a_lab_that_is_killed_while_it_creates_a_helper_leaves_the_level(
 
 
 @pytest.mark.thorough
+@SHARED
 def test_faults_of_a_persistent_lab_outlive_their_commands(notes: NotesSystem, tmp_path: Path) -> None:
     laila_lab("up", notes.attaching(tmp_path, "relabel = true"))
     try:
@@ -319,6 +336,7 @@ def test_faults_of_a_persistent_lab_outlive_their_commands(notes: NotesSystem, t
 
 
 @pytest.mark.thorough
+@SHARED
 def test_repeated_kills_keep_the_data_and_avoid_the_back_off(notes: NotesSystem) -> None:
     node = notes.lab.nodes["store-0"]
     notes.call("store-0", "/kept", b"data")
@@ -331,6 +349,7 @@ def test_repeated_kills_keep_the_data_and_avoid_the_back_off(notes: NotesSystem)
 
 
 @pytest.mark.thorough
+@SHARED
 def test_faults_outlast_the_liveness_probe(notes: NotesSystem) -> None:
     paused, killed = map(notes.driver.pods.container_id, ("web-0", "web-1"))
     with notes.lab.fault("kill@web-1"), notes.lab.fault("pause@web-0"):
@@ -341,6 +360,7 @@ def test_faults_outlast_the_liveness_probe(notes: NotesSystem) -> None:
 
 
 @pytest.mark.thorough
+@SHARED
 def test_a_campaign_with_rules(notes: NotesSystem) -> None:
     class Durable(RuleBasedWorkload):
         def __init__(self) -> None:

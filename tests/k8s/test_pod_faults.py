@@ -25,8 +25,10 @@ from laila.lab.run.plan import Plan
 from laila.testing.topologies import load
 from tests.k8s.killed_lab import kill_lab, wait_for_watchdog
 from tests.support.fault_conformance import holding, made
+from tests.support.scheduling import CORDONS
 
 NAMESPACE = f"pod-faults-{secrets.token_hex(3)}"
+pytestmark = CORDONS
 KINDS = ("evict", "delete-pod", "drain", "rollout", "scale", "lose-volume", "node-pool-upgrade")
 PODS = ("db-0", "db-1", "deployment/web")
 
