@@ -518,6 +518,8 @@ class Communication(Completable):
         )
         link.credentials.secrets = held
         self._links[link] = source
+        if self._closed:  # `stop` has begun meanwhile, and may have missed this link
+            self._close_link(link)
         return link
 
     def keep(self, future: CallFuture, records: list[Encoded]) -> None:

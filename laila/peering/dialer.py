@@ -191,6 +191,8 @@ class Dialer:
                 error = Unreachable(f"{self.address} cannot be reached: {problem.strerror or problem}")
                 continue
             self.link = self._communication.add_link(sock, self.address, self.context, self)
+            if self.closed:  # another thread has closed it meanwhile, and may have missed the link
+                self.close()
             return
         self._failed(error)
 

@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import os
+import queue
 import resource
 import socket
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
+from typing import Any
 
 import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
@@ -19,11 +21,13 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from laila.errors import LinkError
 from laila.macros.defaults import DefaultPolicy
 from laila.peering import communication
-from laila.peering.dialer import DialerState
+from laila.peering.dialer import Dialer, DialerState
 from laila.peering.transport import tls
+from laila.peering.transport.link import Link
 from laila.peering.transport.reactor import Patrol, Reactor
 from laila.system.identity import Identity
 from laila.system.secret import new_secret
+from tests.peering.hand_moved import QUIET
 from tests.peering.slow_line import slow_line
 from tests.peering.support import FAST, SECRET, misstate, node
 from tests.support.ports import free_port
@@ -159,20 +163,56 @@ def test_what_a_killed_first_start_left_does_not_matter(tmp_path: Path) -> None:
     assert Identity.load_or_create(tmp_path).node_id == Identity.load_or_create(tmp_path).node_id
 
 
-def test_a_node_that_closes_while_it_dials_keeps_no_connection(monkeypatch: pytest.MonkeyPatch) -> None:
-    begun, make = threading.Event(), communication.Link
+@contextmanager
+def while_dialing(
+    policy: DefaultPolicy, monkeypatch: pytest.MonkeyPatch, until: Callable[[], object]
+) -> Iterator[tuple[Dialer, socket.socket]]:
+    """Yield a dialer and its socket. The I/O thread makes no link of that socket before `until` is true."""
+    connecting = queue.SimpleQueue[socket.socket]()
 
-    def slowly(*args: object, **options: object) -> communication.Link:
-        begun.set()
-        time.sleep(0.2)
-        return make(*args, **options)  # type: ignore[arg-type]
+    def late_link(sock: socket.socket, *arguments: Any, **options: Any) -> Link:
+        connecting.put(sock)
+        wait_until(until)
+        return Link(sock, *arguments, **options)
 
-    monkeypatch.setattr(communication, "Link", slowly)
+    monkeypatch.setattr(communication, "Link", late_link)
     with socket.create_server(("127.0.0.1", 0)) as server:
-        with DefaultPolicy(limits=FAST) as policy:
-            policy.communication.maintain("127.0.0.1", server.getsockname()[1], SECRET)
-            assert begun.wait(30)
-        assert not policy.communication._links
+        dialer = policy.communication.maintain(*server.getsockname(), SECRET)
+        with connecting.get(timeout=60) as sock:
+            yield dialer, sock
+
+
+@pytest.mark.parametrize("knows_dialer", [True, False])
+def test_a_node_that_closes_while_it_dials_keeps_no_connection(
+    monkeypatch: pytest.MonkeyPatch, knows_dialer: bool
+) -> None:
+    """It does not know a dialer yet that another thread is creating."""
+    policy = DefaultPolicy(limits=QUIET)
+    reactor = policy.communication.reactor
+
+    def is_closing() -> bool:
+        return policy.communication._closed if knows_dialer else reactor.stopping
+
+    with while_dialing(policy, monkeypatch, until=is_closing) as (dialer, sock):
+        if not knows_dialer:
+            policy.communication._dialers.remove(dialer)
+        policy.close()
+        assert sock.fileno() == -1
+
+
+def test_a_dialer_that_is_forgotten_while_it_connects_keeps_no_connection(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """A client of replicas forgets its dialers when it is closed."""
+    forgotten = threading.Event()
+    with (
+        DefaultPolicy(limits=QUIET) as policy,
+        while_dialing(policy, monkeypatch, forgotten.is_set) as (dialer, sock),
+    ):
+        policy.communication.forget_dialer(dialer)
+        forgotten.set()
+        with policy.communication.paused():  # the I/O thread has made the link by now
+            assert not policy.communication._links
 
 
 class Faulty:
