@@ -43,6 +43,8 @@ CORDONS = pytest.mark.xdist_group("cordons")
 """For tests that cordon a machine of the cluster. It has two, and the other tests' pods need one."""
 _MACHINE = "machine.lock"
 """Each worker shares this lock until its last fixture has ended."""
+_INTERRUPTED = "interrupted"
+"""This file exists after Ctrl-C. A test that runs a lab may take the signal for itself, and merely fail."""
 
 _machine = pytest.StashKey[IO[bytes]]()
 _admission = pytest.StashKey[Admission]()
@@ -151,6 +153,8 @@ def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object
             admission.leave()
             fcntl.lockf(item.config.stash[_machine], fcntl.LOCK_EX)
         admission.wait()
+    if _is_worker(item.config) and Path(item.config.option.basetemp).with_name(_INTERRUPTED).exists():
+        raise KeyboardInterrupt
     return (yield)
 
 
@@ -160,12 +164,14 @@ class _Interrupts:
 
     def pytest_keyboard_interrupt(self) -> None:
         """Pass Ctrl-C on to the workers, which the terminal does not reach, and let them remove their labs."""
+        if not _worker_pids:
+            return
+        Path(self._config.option.basetemp, _INTERRUPTED).touch()
         for pid in _worker_pids:
             with contextlib.suppress(ProcessLookupError):
                 os.killpg(pid, signal.SIGINT)
-        if _worker_pids:
-            with Path(self._config.option.basetemp, _MACHINE).open("a+b") as file:
-                fcntl.lockf(file, fcntl.LOCK_EX)
+        with Path(self._config.option.basetemp, _MACHINE).open("a+b") as file:
+            fcntl.lockf(file, fcntl.LOCK_EX)
 
 
 def pytest_configure(config: pytest.Config) -> None:

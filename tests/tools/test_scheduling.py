@@ -20,7 +20,7 @@ import os, pytest
 def test_alone(): assert os.path.exists("stopped")
 """
 WITH_SERVER = """
-import pathlib, time, pytest
+import contextlib, pathlib, time, pytest
 @pytest.fixture(scope="session")
 def server():
     yield
@@ -28,7 +28,10 @@ def server():
     pathlib.Path("stopped").touch()
 def test_passes(server): pass
 def test_waits(server):
-    pathlib.Path("begun").touch()
+    with contextlib.suppress(KeyboardInterrupt):  # as a command of the lab does
+        pathlib.Path("begun").touch()
+        time.sleep({seconds})
+def test_next(server):
     time.sleep({seconds})
 """
 
@@ -52,7 +55,7 @@ def start(directory: Path, seconds: float) -> subprocess.Popen[str]:
 @pytest.mark.thorough
 def test_a_test_runs_alone_after_the_fixtures_of_other_workers_have_ended(tmp_path: Path) -> None:
     with start(tmp_path, 0) as run:
-        assert "3 passed" in run.communicate(timeout=300)[0]
+        assert "4 passed" in run.communicate(timeout=300)[0]
 
 
 def test_fixtures_end_after_ctrl_c(tmp_path: Path) -> None:
