@@ -49,7 +49,7 @@ class TestFlock(LockConformance):
     def waiters(self, url: str) -> Waiters:
         return partial(has_waiters, Path(url.removeprefix("flock:")))
 
-    def test_no_reader_overtakes_a_waiting_writer(self, url):
+    def test_no_reader_overtakes_a_waiting_writer(self, url, waiters):
         """However long the writer waits, because its heartbeat goes on."""
         clock = ManualClock()
         with (
@@ -60,12 +60,13 @@ class TestFlock(LockConformance):
             with service.lock("a").shared():
                 writing = pool.submit(another.lock("a").acquire)
                 clock.until_waiting(1)  # the heartbeat
+                wait_until(partial(waiters, "a"), "the writer to wait")
                 for timeout in (0, 0.01, 2 * STALLED_AFTER, 0):
                     with pytest.raises(LockTimeout):
                         clock.run(partial(service.lock("a").acquire, timeout, shared=True))
             writing.result(SOON).release()
 
-    def test_a_writer_whose_heartbeat_has_stopped_is_overtaken(self, url):
+    def test_a_writer_whose_heartbeat_has_stopped_is_overtaken(self, url, waiters):
         clock = ManualClock()
         stopped = ManualClock()
         with (
@@ -76,6 +77,7 @@ class TestFlock(LockConformance):
             with service.lock("a").shared():
                 writing = pool.submit(another.lock("a").acquire)
                 stopped.until_waiting(1)
+                wait_until(partial(waiters, "a"), "the writer to wait")
                 began = clock.now()
                 clock.run(partial(service.lock("a").acquire, shared=True), limit=2 * STALLED_AFTER).release()
                 assert clock.now() - began == pytest.approx(STALLED_AFTER, abs=0.1)
