@@ -219,27 +219,17 @@ def _describe(resource: Resource, holders: dict[int, object]) -> list[str]:
     return [f"the descriptor {resource.number}: {os.path.realpath(f'/dev/fd/{resource.number}')}"]
 
 
-def _find_leaks(before: set[Resource]) -> list[str]:
-    """Return the lines that describe what is new since `before` and does not end, or was dropped unclosed."""
+def _lasting(before: set[Resource]) -> set[Resource]:
+    """Return what is new since `before`, and does not end within `GRACE`."""
     deadline = time.monotonic() + GRACE
     pause = 0.01
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always", ResourceWarning)
-        while True:
-            leaked = _leftovers(before)
-            gc.collect()  # after the look, because a thread that has just ended may have left garbage
-            if not leaked or time.monotonic() > deadline:
-                break
-            time.sleep(pause)
-            pause = min(pause * 2, 0.5)
-        lines = []
-        for warning in caught:
-            lines += [str(warning.message), *_origin_of(warning.source)]
-    if leaked:
-        holders = _keep_holders(leaked)
-        for resource in sorted(leaked, key=lambda resource: type(resource).__name__):
-            lines += _describe(resource, holders)
-    return lines
+    while True:
+        leaked = _leftovers(before)
+        gc.collect()  # after the look, because a thread that has just ended may have left garbage
+        if not leaked or time.monotonic() > deadline:
+            return leaked
+        time.sleep(pause)
+        pause = min(pause * 2, 0.5)
 
 
 def _module_of(item: pytest.Item) -> Path:
@@ -281,15 +271,26 @@ def pytest_runtest_teardown(item: pytest.Item, nextitem: pytest.Item | None) -> 
         yield
     finally:
         if nextitem is None or _module_of(nextitem) != _module_of(item):
-            item.funcargs.clear()  # pytest keeps the values of the test's fixtures until after this hook
-            _end_module(item.config)
+            _end_module(item)
 
 
-def _end_module(config: pytest.Config) -> None:
+def _end_module(last: pytest.Item) -> None:
+    config = last.config
     module = config.stash[_MODULE]
     del config.stash[_MODULE]
-    if (labs := config.stash.get(_LABS, None)) is not None:
-        labs.close()  # laila's plugin would hand the nodes on to the next module
-    if lines := _find_leaks(module.before):
+    with warnings.catch_warnings(record=True) as dropped:
+        warnings.simplefilter("always", ResourceWarning)
+        last.funcargs.clear()  # pytest would keep the values of its fixtures until the next module begins
+        if (labs := config.stash.get(_LABS, None)) is not None:
+            labs.close()  # laila's plugin would hand the nodes on to the next module
+        leaked = _lasting(module.before)
+    lines = []
+    for warning in dropped:
+        lines += [str(warning.message), *_origin_of(warning.source)]
+    if leaked:
+        holders = _keep_holders(leaked)
+        for resource in sorted(leaked, key=lambda resource: type(resource).__name__):
+            lines += _describe(resource, holders)
+    if lines:
         name = os.path.relpath(module.path, config.rootpath)
         pytest.fail("\n  ".join([f"{name} has leaked:", *lines]), pytrace=False)

@@ -27,6 +27,7 @@ LEAKS = {
         "cycle = [socket.socket()]; cycle.append(cycle)",
         "created during test_dropped_socket",
     ),
+    "from_fixture": ("pass\ndef test_last(unclosed): pass", "created during test_from_fixture"),
     "open_file": ("held.objects.append(open(__file__))", "test_open_file.py' mode="),
     "descriptor": ("os.open(__file__, os.O_RDONLY)", "the descriptor"),
     "thread": ("threading.Thread(target=threading.Event().wait, name='idle', daemon=True).start()", "'idle'"),
@@ -54,6 +55,9 @@ CONFTEST = """
 import socket, pytest
 from tests.support import leaks
 leaks.GRACE = 0.0
+@pytest.fixture
+def unclosed():
+    return socket.socket()
 @pytest.fixture(scope="session")
 def server():
     with socket.create_server(("127.0.0.1", 0)) as listener:
@@ -79,10 +83,11 @@ def errors(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
         timeout=300,
     )
     report = ElementTree.parse(directory / "report.xml")  # noqa: S314  pytest wrote it
-    return {
-        case.attrib["classname"].removeprefix("test_"): "".join(case.itertext())
-        for case in report.iter("testcase")
-    }
+    errors = dict.fromkeys(bodies, "")
+    for case in report.iter("testcase"):
+        errors[case.attrib["classname"].removeprefix("test_")] += "".join(case.itertext())
+    assert len(report.findall(".//testcase")) >= len(bodies)
+    return errors
 
 
 @pytest.mark.parametrize("name", LEAKS)
