@@ -559,8 +559,8 @@ class Pods(Capability):
         """Return the node's pod, or None while it has none."""
 
     @abc.abstractmethod
-    def delete(self, pod: Pod) -> None:
-        """Delete a pod, like `kubectl delete pod`."""
+    def delete(self, pod: Pod, grace: int | None = None) -> None:
+        """Delete a pod, like `kubectl delete pod`. `grace` replaces the seconds of its own grace period."""
 
     @abc.abstractmethod
     def evict(self, pod: Pod) -> str:

@@ -86,7 +86,8 @@ def _replace(session: LailaSession, nodes: Sequence[str]) -> str:
     """Start these nodes afresh, wait for their links, and say what has happened."""
     faults = make_fault_context(session.context, Plan())
     if isinstance(session.topology.source, KubernetesSpec):
-        spec = FaultSpec("delete-pod", groups=(tuple(nodes),))
+        # With their own grace period, the pods would stop one by one, and each new one would be rebuilt by the others.
+        spec = FaultSpec("delete-pod", {"grace": f"{_GRACE:.0f}"}, groups=(tuple(nodes),))
         if reason := fault_class(spec).unsupported_reason(session.driver, spec):
             raise SkipStep(reason)
         with run_turn(faults, [spec]):

@@ -62,8 +62,9 @@ class PodPlacement(Pods):
         pod = self._pods.find(name)
         return None if pod is None else _summarize(pod)
 
-    def delete(self, pod: Pod) -> None:
-        delete_by_uid(self._pods, self._cluster.core.delete_namespaced_pod, pod.name, pod.uid)
+    def delete(self, pod: Pod, grace: int | None = None) -> None:
+        options = {} if grace is None else {"gracePeriodSeconds": grace}
+        delete_by_uid(self._pods, self._cluster.core.delete_namespaced_pod, pod.name, pod.uid, **options)
 
     def evict(self, pod: Pod) -> str:
         body = {

@@ -16,7 +16,7 @@ from typing import Any
 from laila.errors import LabError
 from laila.lab.drivers.base import Driver
 from laila.lab.drivers.capabilities import Pod, Pods, VolumeClaim
-from laila.lab.faults.base import FaultContext, FaultHadNoEffect
+from laila.lab.faults.base import FaultContext, FaultHadNoEffect, Option
 from laila.lab.faults.pods.base import PodFault, wait_for_cluster
 from laila.lab.faults.schedule import FaultSpec
 from laila.system.concurrency import wait_until
@@ -41,10 +41,11 @@ class DeletePod(PodFault, kind="delete-pod"):
     """Pods are deleted, regardless of the disruption budget."""
 
     actions = ("delete",)
+    grace = Option(0, "the time a pod may take to stop, in place of its own grace period", " s", 1, 600)
 
     def _disrupt(self) -> None:
         for pod in self._before.values():
-            self._pods.delete(pod)
+            self._pods.delete(pod, self.grace or None)
         for name in self.nodes:
             self._wait_until_gone(name)
 
