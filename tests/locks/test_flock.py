@@ -49,7 +49,13 @@ class TestFlock(LockConformance):
     def waiters(self, url: str) -> Waiters:
         return partial(has_waiters, Path(url.removeprefix("flock:")))
 
-    def test_no_reader_overtakes_a_waiting_writer(self, url, waiters):
+    @pytest.fixture
+    def holder(self, url: str) -> Iterator[LockService]:
+        """A service for the first reader only, because its next request skips the queue during its time slice."""
+        with connect(url) as service:
+            yield service
+
+    def test_no_reader_overtakes_a_waiting_writer(self, url, holder, waiters):
         """However long the writer waits, because its heartbeat goes on."""
         clock = ManualClock()
         with (
@@ -57,7 +63,7 @@ class TestFlock(LockConformance):
             connect(url, clock=clock) as service,
             connect(url, clock=clock) as another,
         ):
-            with service.lock("a").shared():
+            with holder.lock("a").shared():
                 writing = pool.submit(another.lock("a").acquire)
                 clock.until_waiting(1)  # the heartbeat
                 wait_until(partial(waiters, "a"), "the writer to wait")
@@ -66,7 +72,7 @@ class TestFlock(LockConformance):
                         clock.run(partial(service.lock("a").acquire, timeout, shared=True))
             writing.result(SOON).release()
 
-    def test_a_writer_whose_heartbeat_has_stopped_is_overtaken(self, url, waiters):
+    def test_a_writer_whose_heartbeat_has_stopped_is_overtaken(self, url, holder, waiters):
         clock = ManualClock()
         stopped = ManualClock()
         with (
@@ -74,7 +80,7 @@ class TestFlock(LockConformance):
             connect(url, clock=clock) as service,
             connect(url, clock=stopped) as another,
         ):
-            with service.lock("a").shared():
+            with holder.lock("a").shared():
                 writing = pool.submit(another.lock("a").acquire)
                 stopped.until_waiting(1)
                 wait_until(partial(waiters, "a"), "the writer to wait")
