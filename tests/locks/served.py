@@ -183,7 +183,11 @@ class ServedLock(LockConformance):
                 waiting = pool.submit(another.lock("a").acquire)
                 wait_until(lambda: waiting.done() or self.count_waiters(own, service, "a"))
             own.stop()
-            service.clock.suspend(LONG_TTL)
+            service.clock.suspend(LONG_TTL / 2)
+            if service.capabilities.leased:  # a renewal that fails must not extend the lease
+                with suppress(LockUnavailable):
+                    service.renew([hold], service.settings.timeout)
+            service.clock.suspend(LONG_TTL / 2)
             assert hold.lost
             with pytest.raises(LockUnavailable, match=f"127.0.0.1:{own.port}"):
                 waiting.result(SOON)
