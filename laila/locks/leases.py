@@ -113,6 +113,9 @@ class LeaseRenewer:
                 self._changed.notify()
 
     def _run(self) -> None:
+        with self._changed:
+            if self._thread is not threading.current_thread():  # Ctrl-C interrupted its start
+                return
         while True:
             with self._changed:
                 while not self._closed and (wait_time := self._due - self._clock.boot()) > 0:
@@ -242,9 +245,9 @@ class LeasedRequests:
 
     def acquire(self, request: LeasedHold, deadline: Deadline) -> LeasedHold | None:
         """Return `request` once it holds the lock, or None if the deadline expires. Raises LockUnavailable."""
-        self._active.add(request)
-        self._renewer.wake()
         try:
+            self._active.add(request)
+            self._renewer.wake()
             while (token := request.try_acquire(queue=deadline.timeout != 0)) is None:
                 if deadline.expired or self._service.closed:
                     break

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from functools import partial
@@ -129,6 +130,30 @@ def test_a_new_process_gets_a_dead_holders_lock_at_its_first_try(
     clock.advance(0.2)
     assert connect().lock("a").holder() is None
     assert connect().lock("a").acquire(0).token > hold.token
+
+
+def test_ctrl_c_during_the_start_of_the_renewer_leaves_one_renewer_and_no_request(
+    connect: Connect, clock: ManualClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def interrupted_start(call: Callable[[], object], name: str) -> threading.Thread:
+        thread = ManualClock.start(clock, call, name)
+        if name == "laila-lease":
+            renewers.append(thread)
+            if len(renewers) == 1:
+                raise KeyboardInterrupt
+        return thread
+
+    renewers: list[threading.Thread] = []
+    monkeypatch.setattr(clock, "start", interrupted_start)
+    lock = connect().lock("a")
+    with pytest.raises(KeyboardInterrupt):
+        lock.acquire(0)
+    with lock.acquire(0) as hold:
+        clock.advance(3 * TTL)
+        assert not hold.lost
+        assert sum(thread.is_alive() for thread in renewers) == 1
+    clock.advance(TTL)
+    assert not any(thread.is_alive() for thread in renewers)
 
 
 def test_a_dead_waiter_blocks_others_for_one_lease(connect: Connect, clock: ManualClock) -> None:
