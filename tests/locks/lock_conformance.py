@@ -31,6 +31,9 @@ LONG_TTL = 600.0
 
 Waiters = Callable[[str], int]
 
+ENDED_BY_THE_SERVER = ("flock", "postgresql", "redis", "etcd")
+"""The kinds of service whose server, or the kernel, frees the lock of a dead holder."""
+
 
 class LockConformance:
     """Subclasses give the fixtures `url` and `waiters`, which counts the requests behind the one holder of a lock."""
@@ -471,8 +474,12 @@ def _death_of_a_process(url: str, waiters: Waiters) -> Iterator[LockService]:
         assert service.lock("unwanted").holder().pid == dying.pid
         dying.kill()
         yield service
-        assert wait_until(lambda: first_try("written")).token > token
         wait_until(lambda: service.lock("unwanted").holder() is None)
+        if service.kind in ENDED_BY_THE_SERVER:
+            wait_until(lambda: service.lock("written").holder() is None)
+            assert first_try("written").token > token
+        else:  # each client judges a lease for itself, which the tests of these services show on a clock
+            assert wait_until(lambda: first_try("written")).token > token
         for hold in living:
             assert not hold.wait_lost(0, grace=0)
             assert first_try(hold.name) is None
