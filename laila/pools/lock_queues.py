@@ -199,7 +199,7 @@ class LockQueues:
         self.table_id = ""
         self._table = table
         self._clock = clock
-        self._timers = Timers(clock)
+        self._timers = Timers(clock, "laila-lock-timers")
         self.leave_to_parent()
         forks.connected.add(self)
 

@@ -20,8 +20,9 @@ LINGER = 1.0
 class Timers:
     """Calls functions after a delay. They must not block."""
 
-    def __init__(self, clock: Clock = SYSTEM) -> None:
+    def __init__(self, clock: Clock = SYSTEM, thread_name: str = "laila-timers") -> None:
         self._clock = clock
+        self._thread_name = thread_name
         self._numbers = itertools.count()
         self.leave_to_parent()
         forks.connected.add(self)
@@ -39,7 +40,7 @@ class Timers:
         with self._changed:
             if not self._running:
                 try:
-                    self._clock.start(partial(self._run, self._changed), "laila-timers")
+                    self._clock.start(partial(self._run, self._changed), self._thread_name)
                 except RuntimeError as error:
                     raise Busy(f"this process {error}; try again in a moment") from error
                 self._running = True

@@ -28,14 +28,14 @@ _SAMPLE_INTERVAL = 0.025
 
 
 def measure_load() -> float:
-    """The mean number of other runnable threads per processor, over a fifth of a second."""
+    """The mean number of other runnable threads per usable processor, over a fifth of a second."""
     counts = []
     for _ in range(_SAMPLES):
         time.sleep(_SAMPLE_INTERVAL)
         # The fourth field is "runnable/all" (proc_loadavg(5)). The averages before it lag by a minute.
         runnable = Path("/proc/loadavg").read_text().split()[3].partition("/")[0]
         counts.append(int(runnable) - 1)
-    return statistics.mean(counts) / (os.cpu_count() or 1)
+    return statistics.mean(counts) / len(os.sched_getaffinity(0))
 
 
 class Admission:

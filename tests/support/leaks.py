@@ -9,7 +9,8 @@ collected. Whatever is new and does not end within `GRACE` is an error in the te
           laila/peering/transport/dialer.py:88 in connect
 
 A leaked object is then kept until the process ends. Otherwise its ResourceWarning would fail whichever test runs when
-the object is collected.
+the object is collected. Nor is a later module blamed for the sockets of a leaked thread, which may connect again and
+again, or for the children of a leaked process.
 
 What several modules share belongs to a session fixture, or is created by a function with `@for_the_session`.
 """
@@ -62,6 +63,7 @@ _shared: set[Resource] = set()
 _origins: dict[int, Origin] = {}
 """By the id of a socket, because weak references are cleared before the collector warns."""
 _kept: list[object] = []
+_leaked_threads: set[threading.Thread] = set()
 
 
 class Descriptor(NamedTuple):
@@ -83,6 +85,7 @@ class Frame(NamedTuple):
 
 class Origin(NamedTuple):
     test: str
+    thread_id: int
     frames: list[Frame]
 
 
@@ -154,7 +157,16 @@ def _leftovers(before: set[Resource]) -> set[Resource]:
             if isinstance(server, psutil.Process):
                 with contextlib.suppress(psutil.NoSuchProcess):
                     found -= set(server.children(recursive=True))
+    if found and _leaked_threads:
+        excused = {holder.fileno() for holder in gc.get_objects() if _is_of_leaked_thread(holder)}
+        found -= {descriptor for descriptor in _descriptors() if descriptor.number in excused}
     return found
+
+
+def _is_of_leaked_thread(source: object) -> bool:
+    if not issubclass(type(source), socket.socket) or (origin := _origins.get(id(source))) is None:
+        return False
+    return any(thread.native_id == origin.thread_id for thread in _leaked_threads)
 
 
 def _frames(frame: FrameType | None) -> list[Frame]:
@@ -169,7 +181,8 @@ def _record_origin(event: str, arguments: tuple[object, ...]) -> None:
     if event != "socket.__new__":
         return
     frames = _frames(sys._getframe(1))
-    _origins[id(arguments[0])] = Origin(os.environ.get("PYTEST_CURRENT_TEST", "no test"), frames)
+    test = os.environ.get("PYTEST_CURRENT_TEST", "no test")
+    _origins[id(arguments[0])] = Origin(test, threading.get_native_id(), frames)
 
 
 def _origin_of(source: object) -> list[str]:
@@ -286,8 +299,11 @@ def _end_module(last: pytest.Item) -> None:
         leaked = _lasting(module.before)
     lines = []
     for warning in dropped:
-        lines += [str(warning.message), *_origin_of(warning.source)]
+        if not _is_of_leaked_thread(warning.source):
+            lines += [str(warning.message), *_origin_of(warning.source)]
     if leaked:
+        _leaked_threads.update(thread for thread in leaked if isinstance(thread, threading.Thread))
+        _shared.update(process for process in leaked if isinstance(process, psutil.Process))
         holders = _keep_holders(leaked)
         for resource in sorted(leaked, key=lambda resource: type(resource).__name__):
             lines += _describe(resource, holders)

@@ -31,6 +31,7 @@ LEAKS = {
     "open_file": ("held.objects.append(open(__file__))", "test_open_file.py' mode="),
     "descriptor": ("os.open(__file__, os.O_RDONLY)", "the descriptor"),
     "thread": ("threading.Thread(target=threading.Event().wait, name='idle', daemon=True).start()", "'idle'"),
+    "dialer": ("threading.Thread(target=held.dial, name='dialer', daemon=True).start()", "'dialer'"),
     "child": ("held.objects.append(subprocess.Popen(['cat'], stdin=held.pipe))", ": cat"),
     "zombie": ("os.posix_spawnp('true', ['true'], {})", "the process"),
     "orphan": (
@@ -41,15 +42,22 @@ LEAKS = {
 """For each module, the body of its test and a part of its error."""
 INNOCENT = {
     "collects": "held.objects.clear(); gc.collect()",
+    "after_dialer": "held.dials.put(None); held.dials.join()",
     "session_fixture": "request.getfixturevalue('server')",
     "session_function": "held.client()",
 }
 HELD = """
-import os, socket
+import os, queue, socket
 from tests.support.leaks import for_the_session
 objects = []
 pipe, _ = os.pipe()  # its readers end with pytest
 client = for_the_session(socket.socket)
+dials = queue.Queue()
+def dial():
+    dials.get()
+    with socket.socket():
+        dials.task_done()
+        dials.get()
 """
 CONFTEST = """
 import socket, pytest
