@@ -24,11 +24,10 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> ManualClock:
 
 
 @pytest.fixture
-def watcher(monkeypatch: pytest.MonkeyPatch) -> Iterator[guard.Guard]:
-    """A guard whose lease ends at 1009. It has started no command, and leaves this process's signals alone."""
+def watcher() -> Iterator[guard.Guard]:
+    """A guard whose lease ends at 1009. It has started no command."""
     ours, theirs = socket.socketpair()
     with ours, theirs:
-        monkeypatch.setattr(guard, "_pipe_for_child_signals", ours.fileno)
         job = guard.Job(["true"], GRACE, lease_end=1009.0, descriptor=None, lock_outlives_wrapper=False)
         guard.send_message(ours, job._asdict())
         yield guard.Guard(theirs)

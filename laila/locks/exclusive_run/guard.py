@@ -145,8 +145,6 @@ class Guard:
         self._poller.register(channel, select.POLLIN)
         if self._connection is not None:
             self._poller.register(self._connection, getattr(select, "POLLRDHUP", select.POLLHUP))
-        self._child_signals = _pipe_for_child_signals()
-        self._poller.register(self._child_signals, select.POLLIN)
         self._pid = 0
 
     def _inherit_lock(self) -> int | None:
@@ -159,6 +157,8 @@ class Guard:
 
     def run(self) -> Outcome:
         """Run the command, and return once it and all of its descendants have ended."""
+        child_signals = _pipe_for_child_signals()
+        self._poller.register(child_signals, select.POLLIN)
         adopt_orphans()
         if now() >= self._lease_end - self._job.grace:
             return Outcome(0, lock_lost=True)
@@ -166,7 +166,7 @@ class Guard:
         while self._reap():
             self._obey_messages()
             self._stop_if_due()
-            self._sleep()
+            self._sleep(child_signals)
         if self._lock_lost and self._connection is not None:
             # The server would keep the lock for a wrapper that is paused, although nothing runs under it any more.
             with contextlib.suppress(OSError), socket.socket(fileno=self._connection) as connection:
@@ -208,14 +208,14 @@ class Guard:
             if pid == self._pid and self._exit_code is None:
                 self._exit_code = exit_code_of(status)
 
-    def _sleep(self) -> None:
+    def _sleep(self, child_signals: int) -> None:
         """Sleep until a message comes, a child ends, the lock's connection closes, or the next signal is due."""
         due = min(self._kill_at, self._lease_end)
         if self._kill_at == math.inf:
             due -= self._job.grace
         seconds = min(max(due - now(), 0.01), POLL_INTERVAL)
         for descriptor, _ in self._poller.poll(seconds * 1000):
-            if descriptor == self._child_signals:
+            if descriptor == child_signals:
                 os.read(descriptor, 4096)
             elif descriptor == self._connection:  # the server has closed it, so the lock is free already
                 self._poller.unregister(descriptor)
