@@ -98,11 +98,18 @@ class WriterHeartbeat:
     # The file is opened for each use, since that is when network file systems pass changes on.
 
     def _write(self, state: bytes) -> None:
-        with (
-            contextlib.suppress(OSError, LockUnavailable),
-            contextlib.closing(LockFile.open(self._path, create=state == _WAITING)) as file,
-        ):
+        with contextlib.suppress(OSError, LockUnavailable), contextlib.closing(self._open()) as file:
             os.pwrite(file.fd, b"%b%b\n" % (state, secrets.token_hex(8).encode()), 0)
+
+    def _open(self) -> LockFile:
+        """Create a missing file only while a writer waits: afterwards its program may be removing the directory."""
+        try:
+            return LockFile.open(self._path, create=False)
+        except FileNotFoundError:
+            with self._changed:
+                if not self._writers:
+                    raise
+                return LockFile.open(self._path, create=True)
 
     def _read(self) -> tuple[bytes, float]:
         """Return the last beat, and its least age in seconds."""
