@@ -127,12 +127,21 @@ def pytest_sessionstart(session: pytest.Session) -> None:
     config = session.config
     if _is_worker(config):
         config.stash[_machine] = file = Path(config.option.basetemp).with_name(_MACHINE).open("a+b")
-        config.add_cleanup(file.close)
         fcntl.lockf(file, fcntl.LOCK_SH)
     if _is_worker(config) and os.uname().sysname == "Linux":
         admission = Admission(Path(config.option.basetemp).parent, minimum=len(os.sched_getaffinity(0)))
         config.stash[_admission] = admission
         config.add_cleanup(admission.close)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_sessionfinish(session: pytest.Session) -> Generator[None, object, object]:
+    """Release the machine here: a worker skips the clean-ups of its config if a fixture fails to end after Ctrl-C."""
+    try:
+        return (yield)
+    finally:
+        if _machine in session.config.stash:
+            session.config.stash[_machine].close()
 
 
 def _wait_for_containers() -> None:
