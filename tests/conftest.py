@@ -72,6 +72,10 @@ def pytest_configure(config: pytest.Config) -> None:
     # Let Ctrl-C reach the programs that tests start, which a shell's background jobs (`./tools/test &`) ignore.
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
+    # The same for `nohup`. These signals still do nothing here, but programs do not inherit a handler.
+    for number in (signal.SIGHUP, signal.SIGQUIT):
+        if signal.getsignal(number) is signal.SIG_IGN:
+            signal.signal(number, lambda *_: None)
 
 
 @pytest.fixture
