@@ -67,12 +67,14 @@ def _await_store(client: Client, *, create: bool, restoring: bool) -> None:
     deadline = time.monotonic() + client.timeout
     with transport.exclusive():
         pass  # this opens directories, and finds out whether the creation of their store was interrupted
+    created = False
     while not transport.store:
         with contextlib.suppress(NotLeader, QuorumLost):  # it returns early if all replicas are blank
             transport.to_leader(View(ANY), min(deadline, time.monotonic() + timeouts.RETRY))
         try:
             if not transport.store and create:
-                Admin(client).create(transport.listed, restoring=restoring)
+                if Admin(client).create(transport.listed, restoring=restoring):
+                    created = True
             elif not transport.store:
                 Admin(client).status()
             if transport.store or time.monotonic() > deadline:
@@ -91,6 +93,18 @@ def _await_store(client: Client, *, create: bool, restoring: bool) -> None:
         )
     if isinstance(transport, LocalTransport):
         transport.warn_of_outsiders()
+    elif created:
+        _await_members(client)
+
+
+def _await_members(client: Client) -> None:
+    """Give the followers of a new store time for its first entries, so that the creator's next command finds it ok.
+
+    They apply entries once per tick, and count as behind until the first time. The store works without them.
+    """
+    deadline = time.monotonic() + min(client.timeout, timeouts.ANSWER)
+    while time.monotonic() < deadline and not Admin(client).status()["ok"]:
+        time.sleep(timeouts.TICK / 5)
 
 
 class ForkSafeClient:

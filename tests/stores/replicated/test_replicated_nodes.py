@@ -34,6 +34,12 @@ def cluster(tmp_path: Path) -> Iterator[Cluster]:
         yield cluster
 
 
+def test_a_new_store_is_ok_as_soon_as_it_is_open(cluster: Cluster) -> None:
+    """A script may run `laila replicas status` or `laila secret rotate` next."""
+    cluster.members = [cluster.node(name).start() for name in "abc"]
+    assert [row["state"] for row in cluster.pool().admin.status()["replicas"]] == ["ok"] * 3
+
+
 def test_one_claim_wins_across_the_rebuild_of_the_leader(cluster: Cluster) -> None:
     """The first writer's claims are on their way while the leader loses its disk."""
 
