@@ -19,8 +19,11 @@ import uuid
 from collections.abc import Callable
 from pathlib import Path
 
-MAX_LOAD = 1.5
-"""The number of runnable threads per processor from which no further test begins."""
+MAX_LOAD = 2.5
+"""The number of runnable threads per processor from which no further test begins.
+
+Tests compute in bursts. With 1.5, two processors were idle for a sixth of the whole suite.
+"""
 TURN = 1.0
 """Seconds for which a worker goes on with short tests before it joins the queue again."""
 _SAMPLES = 8
