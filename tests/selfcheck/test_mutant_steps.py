@@ -46,7 +46,8 @@ def run_steps(topology: Topology, keys: set[str], out: Path, **changes: float) -
     if "alive" in keys and (why := clock_shift.unavailable_reason()):
         pytest.skip(why)
     steps = [step for step in check_steps(topology) if step.key in ("start", "links", *keys)]
-    thresholds = replace(QUICK, workers=1, load_duration=0.0, **changes)
+    # The wrong election ends the wait for it, and may take several rounds: votes can split, and a machine can stall.
+    thresholds = replace(QUICK, workers=1, load_duration=0.0, election=20.0, **changes)
     return run_check(replace(topology, clocks="alive" in keys), "process", out, steps, thresholds=thresholds)[
         0
     ]

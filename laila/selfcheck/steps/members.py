@@ -20,6 +20,7 @@ from laila.lab.run.client import ClientResult, answer
 from laila.lab.run.load import Load, under_load
 from laila.lab.workloads import protocol
 from laila.lab.workloads.base import ClientId, Invocation, Script, Workload
+from laila.replication import timeouts
 from laila.selfcheck.nodes import ENTRY
 from laila.selfcheck.session import LailaSession
 from laila.selfcheck.steps import replicas
@@ -122,8 +123,10 @@ def _lose_disk_of_bare_majority(session: LailaSession, victim: str) -> None:
     key = f"{ENTRY}before-the-disk-{session.rng.getrandbits(32):08x}"
     with ThreadPoolExecutor(1) as background, ExitStack() as until_read:
         with replicas.paused(session, behind):
-            for value in ("older", "newer"):  # the first write may still reach a paused node
-                replicas.must(session, victim, "write", key=key, value=value)
+            # One more append may still reach a paused node. The leader batches them, and sends each within a tick.
+            replicas.must(session, victim, "write", key=key, value="older")
+            time.sleep(2 * timeouts.TICK)
+            replicas.must(session, victim, "write", key=key, value="newer")
             until_read.enter_context(replicas.paused(session, holders))
             with fault_journal.scripted(session.driver, "replace-disk", victim):
                 if not (replaced := replicas.op(session, victim, "replace_disk")).ok:
