@@ -1,7 +1,8 @@
 """laila's three promises, and the steps of a check on which each verdict rests.
 
 A `Promise` only names steps, so the lab knows nothing about laila's. A promise that the nodes do not make, that no
-workload of the check tests, or that rests on a stand-in, is "not checked", with the reason.
+workload of the check tests, or that rests on a stand-in, is "not checked", with the reason. The check of a deployment
+is then unknown, unless its topology waives the promise.
 """
 
 from __future__ import annotations
@@ -74,6 +75,7 @@ def promises_of(
 ) -> tuple[Promise, ...]:
     """Return the three promises for a check with these steps, and these workloads with their kinds of client."""
     gaps = gaps_of(topology, steps)
+    required = _required_by_default(topology)
 
     def promise(definition: _Definition, not_made: str = "", left_out: Collection[str] = ()) -> Promise:
         own_steps = [key for key in definition.steps if key in steps]
@@ -94,7 +96,7 @@ def promises_of(
         if parts := [gap.reason for gap in own_gaps if gap.is_partial]:
             statement += f"; not checked: {'; '.join(parts)}"
         keys = (*own_steps, *(f"judge-{name}" for name in own_workloads))
-        return Promise(definition.title, statement, keys, not_checked, bool(bypassed))
+        return Promise(definition.title, statement, keys, not_checked, definition.title in required)
 
     first = topology.system_names[0]
     inventory = inventories(topology).get(first)
@@ -119,6 +121,20 @@ def undecided_promises() -> tuple[Promise, ...]:
     return tuple(
         Promise(definition.title, "", definition.steps[:1]) for definition in (_PEERING, _LOCKING, _REPLICAS)
     )
+
+
+def _required_by_default(topology: Topology) -> tuple[str, ...]:
+    """Return the promises of this kind of deployment. Nodes that share nothing are of no kind: they have lost a part.
+
+    The lab's own nodes stand for no deployment, so their check may be as narrow as its options say.
+    """
+    if not laila_system(topology).is_deployment:
+        return ()
+    nodes = inventories(topology).values()
+    has_replicated_data = shared_pools(topology) or any(node.replicas for node in nodes)
+    if any(node.volumes for node in nodes) and not has_replicated_data:
+        return PEERING, LOCKING
+    return PEERING, LOCKING, REPLICAS
 
 
 def _no_volume(topology: Topology) -> str:

@@ -35,11 +35,16 @@ def shipped(name: str) -> Table:
     return compose_file.read([str(COMPOSE / f"{name}.yaml")], environment={"LAILA_IMAGE": NODE.name})
 
 
-def check(name: str, edit: Edit, directory: Path, *options: str) -> tuple[int, str]:
+def check(
+    name: str, edit: Edit, directory: Path, *options: str, promises: list[str] | None = None
+) -> tuple[int, str]:
     table = copy.deepcopy(shipped(name))
     edit(table, directory)
     file = directory / "mine.yaml"
     file.write_text(json.dumps(table))
+    if promises is not None:
+        file = directory / "lab.toml"
+        file.write_text(f'compose = "mine.yaml"\npromises = {json.dumps(promises)}')
     done = lab("check", str(file), "--out", str(directory / "runs"), *options)
     return done.returncode, done.stdout + done.stderr
 
@@ -265,10 +270,13 @@ def test_a_server_outside_gets_workloads_only_if_that_is_allowed(
     code, output = check(
         "stateless", on_database(databases[0]), tmp_path, "--faults", "none", "--settle", "0"
     )
-    assert (code, count_entries(databases[0])) == (0, 0), output
+    assert (code, count_entries(databases[0])) == (2, 0), output
+    assert "3 required promises were not checked" in output
     assert "not checked the server of the pool cluster is outside the copy" in " ".join(output.split())
     options = "--workloads", "register:pause=0.2", "--faults", "pause:for=1", "--use-real-storage"
-    code, output = check("stateless", on_database(databases[0]), tmp_path, *options)
+    code, output = check(
+        "stateless", on_database(databases[0]), tmp_path, *options, promises=["replica consistency"]
+    )
     assert code == 0, output
     assert re.search("^replica consistency +OK", output, re.MULTILINE)
     assert "left behind: data in the pool cluster at" in output

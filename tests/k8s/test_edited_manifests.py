@@ -19,7 +19,12 @@ from tests.k8s.drills.release import IMAGE, REPORTS
 from tests.support.labs import lab
 from tests.support.scheduling import CORDONS
 
-SHORT = ("--workloads", "peering,register:pause=0.05", "--faults", "pause:for=1")
+SHORT = (
+    "--workloads",
+    "peering,lock:wait=1:hold=0.1:pause=0.2,register:pause=0.05",
+    "--faults",
+    "pause:for=1",
+)
 KEYS = '[{ name = "secret", random = "main" }, { name = "also-accept", source = "/dev/null" }]'
 POD = "/spec/template/spec"
 

@@ -88,7 +88,33 @@ def test_a_stand_in_causes_no_verdict(
 ) -> None:
     _, plan = plan_check(surveyed(known, **fields), Plan(faults="pause"))
     assert reason in plan.promises[number].not_checked
-    assert plan.promises[number].is_bypassed
+    assert plan.promises[number].is_required
+
+
+@pytest.mark.parametrize(
+    ("fields", "named", "required"),
+    [
+        ({}, None, [True, True, True]),
+        ({"replicas": REPLICA}, None, [True, True, True]),
+        ({"pools": IN_SERVER}, None, [True, True, True]),
+        ({"volumes": ("/data",)}, None, [True, True, False]),
+        ({"volumes": ("/data",), "replicas": REPLICA}, None, [True, True, True]),
+        ({"volumes": ("/data",)}, ("replica consistency",), [False, False, True]),
+        ({}, (), [False, False, False]),
+    ],
+)
+def test_a_deployment_requires_the_promises_of_its_kind_or_those_that_it_names(
+    fields: dict[str, Any], named: tuple[str, ...] | None, required: list[bool]
+) -> None:
+    _, plan = plan_check(replace(surveyed(**fields), promises=named))
+    assert [promise.is_required for promise in plan.promises] == required
+
+
+def test_a_misspelled_promise_is_refused_before_the_nodes_start() -> None:
+    nodes = tuple(map(NodeSpec, "abc"))
+    topology = deployment(Topology("mine", nodes, source=ComposeSpec(("mine.yaml",)), promises=("locking",)))
+    with pytest.raises(BadConfig, match="no promise 'locking'; it makes 'symmetric peering', 'file locking'"):
+        plan_check(topology)
 
 
 def test_a_hook_on_the_volume_is_tested_by_every_check_that_may_stop_nodes() -> None:

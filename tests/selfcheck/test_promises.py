@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import subprocess
 import sys
+import tomllib
 from dataclasses import replace
 from pathlib import Path
 
@@ -101,3 +102,22 @@ def test_a_promise_depends_on_its_own_steps_and_the_common_ones(
 def test_no_promise_is_ok_without_faults() -> None:
     """As on an unsafe volume, where the trial injects none."""
     assert verdicts(replace(result_with({"volume": "failed"}), faults=())) == "unknown failed unknown"
+
+
+def test_a_required_promise_that_was_not_checked_gives_unknown_and_the_key_that_waives_it() -> None:
+    required = [replace(promise, is_required=True) for promise in PROMISES]
+    required[1] = replace(required[1], not_checked="the nodes share nothing")
+    result = replace(result_with({}), promises=tuple(required))
+    assert result.verdict.exit_code == 2
+    waiver = tomllib.loads(result.sentence.partition(": ")[2])
+    assert waiver == {"promises": ["symmetric peering", "replica consistency"]}
+
+    required[1] = replace(required[1], is_required=False)
+    assert replace(result, promises=tuple(required)).verdict.exit_code == 0
+
+
+def test_the_last_line_lists_no_promise_that_was_not_checked() -> None:
+    waived = tuple(replace(promise, not_checked="no fault was injected") for promise in PROMISES)
+    judgements = tuple({"check": check, "operations": 9} for check in (peering.CHECK, peering.CHECK_END))
+    result = replace(result_with({}), promises=waived, judgements=judgements, faults=())
+    assert result.sentence.endswith(f"without faults: {peering.CHECK_END}.")

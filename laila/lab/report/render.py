@@ -164,7 +164,7 @@ def _cases(result: RunResult) -> Iterator[xml.Element]:
             case.attrib |= {"file": clean(finding.write.file), "line": str(finding.write.line)}
         yield case
     verdict = result.verdict.value
-    more = (*result.errors.splitlines()[1:], result.command)
+    more = (*result.promise_lines, *result.errors.splitlines()[1:], result.command)
     yield _case(f"{prefix}.run", "verdict", verdict, result.sentence, more, result.seconds)
 
 

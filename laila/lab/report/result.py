@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import dataclasses
 import enum
+import json
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -74,14 +75,15 @@ class Promise:
         statement: What an ok verdict means.
         steps: The keys of the steps that test it. The step that judges a workload has the key `judge-WORKLOAD`.
         not_checked: Why the run says nothing about it, unless one of its steps goes wrong.
-        is_bypassed: Whether the system makes the promise, and the lab has replaced what it rests on.
+        is_required: Whether the run is unknown unless it has checked this promise. `promises` in a topology decides
+            that instead.
     """
 
     title: str
     statement: str
     steps: tuple[str, ...]
     not_checked: str = ""
-    is_bypassed: bool = False
+    is_required: bool = True
 
 
 @dataclass(frozen=True, slots=True)
@@ -166,7 +168,18 @@ class RunResult:
         states = {step.state for step in self.steps if not step.excused}
         if "failed" in states:
             return RunVerdict.FAILED
-        return RunVerdict.OK if states == {"ok"} and not self.left_behind else RunVerdict.UNKNOWN
+        if states == {"ok"} and not self.left_behind and not self.unchecked_requirements:
+            return RunVerdict.OK
+        return RunVerdict.UNKNOWN
+
+    @property
+    def unchecked_requirements(self) -> list[Promise]:
+        """The required promises on which the run has no ok verdict."""
+        return [promise for promise in self._unproven_promises if promise.is_required]
+
+    @property
+    def _unproven_promises(self) -> list[Promise]:
+        return [promise for promise in self.promises if self.verdict_on(promise)[0] is not RunVerdict.OK]
 
     def verdict_on(self, promise: Promise) -> tuple[RunVerdict | None, str]:
         """Return the verdict on one promise, or None if it was not checked, and the reason.
@@ -249,7 +262,24 @@ class RunResult:
             return (
                 f"Not checked here: {', '.join(unsupported)}. In CI, a run that skips anything is not a pass."
             )
+        if self.unchecked_requirements and all(step.state == "ok" or step.excused for step in self.steps):
+            return self._waiver_sentence
         return "The run ended too early for a verdict."
+
+    @property
+    def _waiver_sentence(self) -> str:
+        """The sentence for a run that went well, but did not check a required promise."""
+        unchecked = self.unchecked_requirements
+        others = [
+            promise.title for promise in self.promises if promise.is_required and promise not in unchecked
+        ]
+        if len(unchecked) == 1:
+            problem = "1 required promise was not checked. To waive it"
+        else:
+            problem = f"{len(unchecked)} required promises were not checked. To waive them"
+        return (
+            f"{problem}, write this in a topology file: promises = {json.dumps(others, ensure_ascii=False)}"
+        )
 
     @property
     def errors(self) -> str:
@@ -283,7 +313,9 @@ class RunResult:
         # If only assertions were judged, there was no trial.
         if all(judgement.get("workload") == assertions.WORKLOAD for judgement in self.judgements):
             return "Every step succeeded."
-        checks = ", ".join(dict.fromkeys(str(judgement["check"]) for judgement in self.judgements))
+        unproven = {promise.title for promise in self._unproven_promises}  # a check may have the same name
+        names = dict.fromkeys(str(judgement["check"]) for judgement in self.judgements)
+        checks = ", ".join(name for name in names if name not in unproven)
         checks += "".join(
             f"; {judgement['remark']}" for judgement in self.judgements if judgement.get("remark")
         )
@@ -304,8 +336,6 @@ class RunResult:
         ]
         if count := sum(count_excused(judgement.get("excuses", "")) for judgement in self.judgements):
             caveats.append(f"The report explains {quantity(count, 'inconclusive result')}")
-        if skipped := [promise.title for promise in self.promises if promise.is_bypassed]:
-            caveats.append(f"This says nothing about {' and '.join(skipped)}")
         if excused := [step.title for step in self.steps if step.excused]:
             caveats.append(f"Not checked here: {', '.join(excused)}")
         return "".join(f" {caveat}." for caveat in caveats if caveat)

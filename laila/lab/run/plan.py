@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import os
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
@@ -256,7 +256,7 @@ def _defer_check(topology: Topology, provisional: Plan, trial: Plan | None) -> t
         return plan if defaults is None else replace(plan, default_faults=defaults.faults)
 
     prepared = prepare_for_faults(topology, replace(provisional, default_faults=()))
-    promises = tuple(system_of(topology).promises(topology, (), {}))
+    promises = _as_required(topology, system_of(topology).promises(topology, (), {}))
     return prepared, Plan(faults=provisional.faults, trial=False, promises=promises, deferred=deferred)
 
 
@@ -264,7 +264,7 @@ def _promises(topology: Topology, plan: Plan) -> tuple[Promise, ...]:
     """Return the system's promises for a check. Only its own workloads and clients count towards them."""
     system = system_of(topology)
     steps = [step.key for step in (*system.start_steps(topology), *plan.steps)]
-    if not system.promises(topology, steps, {}):
+    if not _as_required(topology, system.promises(topology, steps, {})):
         return ()
     names = [name for name in plan.workload_names if not user_code.is_reference(name)]
     has_workloads = (
@@ -273,7 +273,18 @@ def _promises(topology: Topology, plan: Plan) -> tuple[Promise, ...]:
     clients = {}
     if has_workloads:
         clients = system.workloads(topology, names or system.workloads_under(topology, plan.named_kinds()))
-    promises = system.promises(topology, steps, clients)
+    promises = _as_required(topology, system.promises(topology, steps, clients))
     if plan.faults == NONE:
         return tuple(replace(one, not_checked=one.not_checked or "no fault was injected") for one in promises)
-    return tuple(promises)
+    return promises
+
+
+def _as_required(topology: Topology, promises: Sequence[Promise]) -> tuple[Promise, ...]:
+    """Apply the topology's list of required promises, if it has one. Raises BadConfig for an unknown title."""
+    if topology.promises is None:
+        return tuple(promises)
+    titles = [promise.title for promise in promises]
+    if unknown := [title for title in topology.promises if title not in titles]:
+        known = ", ".join(map(repr, titles)) or "none"
+        raise BadConfig(f"promises: {topology.name} makes no promise {unknown[0]!r}; it makes {known}")
+    return tuple(replace(promise, is_required=promise.title in topology.promises) for promise in promises)

@@ -121,6 +121,8 @@ class Topology:
     """The user's own workloads, each as `FILE.py:CLASS`. They run if a trial names none."""
     clients_on: tuple[str, ...] = ()
     """The nodes that get clients. By default each workload decides."""
+    promises: tuple[str, ...] | None = None
+    """The titles of the promises that a check must examine in order to be ok. By default the system decides."""
     system: Configurator | None = field(default=None, compare=False)
     """The `System` that runs on the nodes; None if the topology itself says everything about it."""
 
