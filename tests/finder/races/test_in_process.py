@@ -631,7 +631,7 @@ def test_nothing_passes_silently_or_leaves_the_guard_in_node(use, races, node_mo
     reasons = {
         "POST /mock": "its copy skips the write to members at styles.test.js",
         "one form of POST /spy": "did not succeed in the second",
-        "POST /archive": "beyond the temporary database",
+        "POST /archive": "` in one of its commands could reach beyond the temporary database",
         "POST /signal": "sends a signal",
         "POST /link": "changes the file",
         "POST /mode": "changes the file",
@@ -715,7 +715,7 @@ def test_a_set_up_in_node_does_not_change_the_server_again(use, races, node_modu
         "/* for all databases */ ALTER ROLE CURRENT_USER SET work_mem = 4096; DROP TABLE",
     )
     result = races("--", "node_modules/.bin/jest", "--testTimeout=60000", "-t", "points", "club.test")
-    assert "it changes the database server" in result["reasons"]["POST /points/*"]
+    assert "it changes the database server with `ALTER ROLE`" in result["reasons"]["POST /points/*"]
 
 
 @pytest.mark.thorough
@@ -776,7 +776,7 @@ def test_a_copy_reaches_nothing_but_its_shadow(use, races, counters, monkeypatch
         **dict.fromkeys(["POST /redis", "POST /open-socket", "POST /c-socket"], to_redis),
         "POST /libpq": to_port(database.server.port),
         "POST /mail": to_port(smtp.port),
-        "POST /program": "it starts another process",
+        "POST /program": "it starts another process with subprocess.Popen",
         "POST /file": "it changes the file file",
         "POST /stamp": f"it changes the file {Path('stamp').resolve()}",
         "POST /memory": "its copy is answered with 410 instead of 200",

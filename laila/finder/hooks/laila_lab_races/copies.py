@@ -35,6 +35,7 @@ ON_ENTRY: list[Callable[[], None]] = []
 """The adapters' functions that lead their libraries to the shadow."""
 CACHED: tracing.CacheEntries = {}
 """The cache that the two workers share; see `adapters.shared_caches`."""
+_MAX_QUOTE = 60
 _MYSQL_DRIVERS = {"pymysql.connections", "MySQLdb.connections", "aiomysql.connection"}
 _JOIN_TIMEOUT = 5.0
 _JOIN_INTERVAL = 0.005
@@ -275,7 +276,7 @@ class _Copy:
             tracing.wrap(sys.modules[name].CallableMixin, "__call__", _call_mock)
         for name in sys.modules.keys() & _MYSQL_DRIVERS:
             tracing.wrap(sys.modules[name].Connection, "query", _query_mysql)
-            tracing.wrap(sys.modules[name].Connection, "select_db", lambda *_, **__: _refuse_statement())
+            tracing.wrap(sys.modules[name].Connection, "select_db", lambda *_, **__: _refuse_statement("USE"))
         for enter in ON_ENTRY:
             enter()
         return gaps
@@ -389,12 +390,14 @@ def forward(shared: Any, create: Callable[[], Any], *, is_persistent: bool = Fal
 
 def _require_allowed(sql: str) -> None:
     assert _copy is not None
-    if any(match.lastgroup != "inert" for match in re.finditer(_copy.forbidden, sql)):
-        _refuse_statement()
+    for match in re.finditer(_copy.forbidden, sql):
+        if match.lastgroup != "inert":
+            # The rest of a statement may have a password.
+            _refuse_statement(" ".join(match[0].lstrip("; \n").split())[:_MAX_QUOTE])
 
 
-def _refuse_statement() -> NoReturn:
-    guard.refuse(f"its statement{_here()} would reach beyond the temporary database")
+def _refuse_statement(words: str) -> NoReturn:
+    guard.refuse(f"`{words}` in its statement{_here()} would reach beyond the temporary database")
 
 
 def _here() -> str:

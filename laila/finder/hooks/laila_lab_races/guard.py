@@ -135,9 +135,9 @@ class _Auditor:
             if arguments[0] != ":memory:":
                 self._check_file(arguments[0])
         elif event in _PROGRAMS:
-            refuse("it starts another process")
+            refuse(f"it starts another process with {event}")
         elif event in ("os.kill", "os.killpg") and arguments[1]:
-            refuse("it sends a signal")
+            refuse(f"it sends a signal with {event}")
 
     def _check_file(self, path: Any, directory: int | None = None) -> None:
         if isinstance(path, int):

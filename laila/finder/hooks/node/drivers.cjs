@@ -20,10 +20,11 @@ const SERVER_STATEMENTS = [
   /copy\s[^;]*\s(?:to\s*'|program\s)/,
 ];
 const SERVER_CHANGE = new RegExp(
-  String.raw`(?:^|[;\n]|\*/|\b(?:begin|then|else)\s)\s*(?:${SERVER_STATEMENTS.map(({source}) => source).join("|")})` +
-    "|pg_(?:terminate|cancel)_backend|lo_export",
+  String.raw`(?:^|[;\n]|\*/|\b(?:begin|then|else)\s)\s*(${SERVER_STATEMENTS.map(({source}) => source).join("|")})` +
+    "|(pg_(?:terminate|cancel)_backend|lo_export)",
   "i",
 );
+const MAX_QUOTE = 60;
 const MONGODB_METHODS = {
   FIND: ["findOne", "countDocuments", "estimatedDocumentCount", "count", "distinct"],
   INSERT: ["insertOne", "insertMany", "insert"],
@@ -96,7 +97,11 @@ function hookPostgres({Client, Pool}, driver) {
 // Applies CREATE and DROP DATABASE to shadows, since many suites have a database for each file. Refuses other changes.
 async function changeServer({database, access}, text) {
   const [, verb, name, template = "template1"] = DATABASE_CHANGE.exec(text) || [];
-  if (!verb || guard.current.getStore()) throw guard.refusal("it changes the database server");
+  if (!verb || guard.current.getStore()) {
+    const [, statement, routine] = SERVER_CHANGE.exec(text); // the rest of the text may have a password
+    const words = (statement ?? routine).trim().replace(/\s+/g, " ").slice(0, MAX_QUOTE);
+    throw guard.refusal(`it changes the database server with \`${words}\` (leave that statement out of the tests)`);
+  }
   await shadows.drop({...database, name});
   if (verb.toLowerCase() === "create") {
     const source = shadows.existing({...database, name: template}) || template.replace(/^template0$/, "template1");
@@ -134,7 +139,9 @@ function hookMongo({MongoClient, Collection, ClientSession}, driver) {
     mongoDatabases.set(shadow, {database, shadow});
     return open(shadow, ...rest);
   });
-  wrap(MongoClient.prototype, "bulkWrite", () => Promise.reject(guard.refusal("it writes to databases by name")));
+  wrap(MongoClient.prototype, "bulkWrite", () =>
+    Promise.reject(guard.refusal("it writes to databases by name, with MongoClient.bulkWrite")),
+  );
   for (const [verb, methods] of Object.entries(MONGODB_METHODS)) {
     for (const method of methods) {
       wrap(Collection.prototype, method, function (original, args) {

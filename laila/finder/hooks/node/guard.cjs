@@ -107,13 +107,15 @@ function noteTemporaryServer(child, words) {
   child.once("exit", () => fs.rmSync(marker, {force: true}));
 }
 
-function isForShadow(message) {
+// Names the part of a message that could reach beyond a shadow; returns "" if there is none.
+function beyondShadow(message) {
   const text = message.toString("latin1");
   const [, database = "admin"] = /\x02\$db\0.{4}([^\0]*)/s.exec(text) || [];
-  const isCompressed = message.length > 16 && message.readInt32LE?.(12) === MONGODB_COMPRESSED;
-  if (isCompressed || MONGODB_OUTPUT.test(text) || (database === "admin" && MONGODB_ADMINISTRATION.test(text)))
-    return false;
-  return /^(laila_shadow_|admin$)/.test(database) || /^.{26}(sasl|authenticate)/s.test(text);
+  if (message.length > 16 && message.readInt32LE?.(12) === MONGODB_COMPRESSED) return "the compression";
+  const match = MONGODB_OUTPUT.exec(text) || (database === "admin" && MONGODB_ADMINISTRATION.exec(text));
+  if (match) return `\`${/[$\w]+/.exec(match[0])[0]}\``;
+  if (/^(laila_shadow_|admin$)/.test(database) || /^.{26}(sasl|authenticate)/s.test(text)) return "";
+  return `the database \`${database}\``;
 }
 
 function isOwn(address) {
@@ -131,8 +133,9 @@ function guardSockets() {
       if (isTemporaryServer(address)) return connect(...args);
       connect(...args); // first, because it resets `write`
       wrap(this, "write", (write, data) => {
-        if (isForShadow(data[0])) return write(...data);
-        this.destroy(refusal("one of its commands could reach beyond the temporary database"));
+        const part = beyondShadow(data[0]);
+        if (!part) return write(...data);
+        this.destroy(refusal(`${part} in one of its commands could reach beyond the temporary database`));
         return true; // otherwise the driver would wait for it to drain
       });
       return this;
@@ -145,7 +148,7 @@ function guardSockets() {
     }
     return connect(...args);
   });
-  wrap(dgram.Socket.prototype, "send", (_, args) => fail(refusal("it sends a datagram"), args));
+  wrap(dgram.Socket.prototype, "send", (_, args) => fail(refusal("it sends a datagram with dgram"), args));
 }
 
 function fail(error, args) {
@@ -186,7 +189,7 @@ function guardPrograms() {
     wrap(childProcess, name, (start, args) => (isFeatureProbe(args) ? start(...args) : check(start, args, [args[0]])));
   }
   wrap(process, "kill", (kill, [pid, signal]) => {
-    if (signal !== 0 && !isInThisRun(pid)) throw refusal("it sends a signal to another process");
+    if (signal !== 0 && !isInThisRun(pid)) throw refusal("it sends a signal to another process with process.kill");
     return kill(pid, signal);
   });
   workerThreads.Worker = new Proxy(workerThreads.Worker, {
