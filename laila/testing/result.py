@@ -95,5 +95,9 @@ class TrialResult:
         undecided = [str(judgement) for judgement in self.judgements if judgement.verdict is Verdict.UNKNOWN]
         lines = [f"verdict: {self.verdict}", self.error, causes.as_text(self.result.causes), *undecided]
         lines += [judgement.remark for judgement in self.judgements if judgement.verdict is Verdict.ILLEGAL]
-        text = "\n".join(filter(None, lines)) + client_errors.summarize(self.result.client_errors)
+        text = "\n".join(filter(None, lines))
+        if (
+            not self.result.causes
+        ):  # beside a violation, errors during faults are noise, and the report has them
+            text += client_errors.summarize(self.result.client_errors)
         raise AssertionError(f"{text}\nreport: {self.folder / REPORT}\nagain: {self.command}")

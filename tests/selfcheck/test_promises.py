@@ -109,7 +109,7 @@ def test_a_required_promise_that_was_not_checked_gives_unknown_and_the_key_that_
     required[1] = replace(required[1], not_checked="the nodes share nothing")
     result = replace(result_with({}), promises=tuple(required))
     assert result.verdict.exit_code == 2
-    waiver = tomllib.loads(result.sentence.partition(": ")[2])
+    waiver = tomllib.loads(result.sentence.splitlines()[1])
     assert waiver == {"promises": ["symmetric peering", "replica consistency"]}
 
     required[1] = replace(required[1], is_required=False)

@@ -61,11 +61,10 @@ def verdicts(result):
 def test_a_violation_names_its_operation_and_the_node_that_answered(lab):
     lab.run(Ledger, faults="drop-request:match=book@gateway/store").check()
     result = lab.run(Ledger, faults="drop-reply:match=book@gateway/store")
-    with pytest.raises(
-        AssertionError, match=r"(?s)booked twice.*node: gateway answered book\(\).*retrying after"
-    ):
+    with pytest.raises(AssertionError, match=r"(?s)booked twice.*node: gateway answered book\(\)"):
         result.check()
     (cause,) = result.result.causes
+    assert "retrying after" in str(cause["fault_logs"])
     assert [row["op"] for row in cause["why"]["rows"]] == ["book()", "booked_once()"]
     again = recheck(result.folder)
     assert (again.same, again.verdict.value) == (True, "failed")

@@ -33,7 +33,7 @@ _SHOWN = 4
 """The maximum number of operations that an explanation shows besides the offender."""
 _MAX_MESSAGE = 400
 _MIN_IDENTIFIER = 6
-"""The shortest argument that is looked for in a message. A shorter one may appear there by coincidence."""
+"""The shortest string that is looked for in a message. A shorter one may appear there by coincidence."""
 
 
 def to_json(value: Any) -> Any:
@@ -116,10 +116,13 @@ def _first_mistake(ops: Sequence[Op]) -> str:
 
 
 def _violation(kind: str, name: str, title: str, offenders: Sequence[Op], ops: Sequence[Op]) -> Judgement:
-    """Explain a violation by its message, and by the operations whose arguments that message mentions."""
+    """Explain a violation by its message, and by the operations whose arguments or results that message mentions."""
     offender = min(offenders, key=attrgetter("end"))
-    message = " ".join(offender.error.split())
-    mentioned = _mentioned(message, [op for op in ops if op is not offender and op.start <= offender.end])
+    # What pytest appends to an assertion also lists values that are not at fault.
+    own, separator, appended = offender.error.partition("\nassert ")
+    earlier = [op for op in ops if op is not offender and op.start <= offender.end]
+    mentioned = _mentioned(" ".join(own.split()).partition(" + where ")[0], earlier)
+    message = " ".join((f"{own} (assert {appended})" if separator else own).split())
     text = message if len(message) <= _MAX_MESSAGE else f"{message[:_MAX_MESSAGE]}…"
     why = Explanation.of(title, text, [*mentioned[:_SHOWN], offender], offender)
     calls = sum(op.op == offender.op for op in ops)
@@ -127,14 +130,19 @@ def _violation(kind: str, name: str, title: str, offenders: Sequence[Op], ops: S
 
 
 def _mentioned(message: str, ops: Sequence[Op]) -> list[Op]:
-    """Return the operations with an argument that the message contains and that few other operations share."""
-    # What pytest appends to an assertion also lists values that are not at fault.
-    words = set(re.findall(r"[\w-]+", message.partition(" assert ")[0].partition(" + where ")[0]))
-    users: dict[str, list[Op]] = defaultdict(list)
+    """Return the operations with an argument or a result that the message contains, and that few others share.
+
+    Any message may contain a number, so one counts only as the result of several operations, as a repeated id is.
+    """
+    words = set(re.findall(r"[\w-]+", message))
+    users: dict[str | int, list[Op]] = defaultdict(list)
     for op in ops:
-        for value in (op.value or {}).values():
+        for value in (*(op.value or {}).values(), op.result):
             if isinstance(value, str) and len(value) >= _MIN_IDENTIFIER and value in words:
                 users[value].append(op)
+        if type(op.result) is int and str(op.result) in words:
+            users[op.result].append(op)
+    users = {value: group for value, group in users.items() if isinstance(value, str) or len(group) > 1}
     mentioned = {id(op): op for group in users.values() if len(group) <= _SHOWN for op in group}
     return sorted(mentioned.values(), key=attrgetter("start"))
 

@@ -7,6 +7,7 @@ responded, the faults at the time, and the last lines of the node's log. All of 
 
 from __future__ import annotations
 
+import json
 import math
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -25,13 +26,18 @@ from laila.lab.workloads.protocol import is_method
 Record = Mapping[str, Any]
 LOG_LINES = 5
 """The number of log lines that are shown."""
-MAX_LINE_LENGTH = 300
+MAX_LINE_LENGTH = 600
 """The maximum length of a log line, in characters."""
 MAX_RECENT_FAULTS = 3
 """The maximum number of already healed faults that are mentioned."""
 _TIMESTAMP = re.compile(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(?:\.\d+)?(?:Z|[+-]\d\d:?\d\d)")
 """A time with its zone (RFC 3339), as container engines and laila's nodes write it."""
 _COLOUR = re.compile(r"\x1b\[[0-9;]*m")
+_LEVEL_KEYS = ("level", "levelname", "severity")
+_MESSAGE_KEYS = ("event", "message", "msg")
+_ERROR_KEYS = ("error", "err", "exception")
+_OMITTED_KEYS = ("time", "timestamp", "ts", "logger", "node", "trace")
+"""The keys of a JSON log line, as laila and the usual logging libraries name them."""
 
 
 _ALARMING = re.compile(
@@ -108,9 +114,7 @@ def find(
         begun = [record for record in faults if record["from"] <= at]
         if begun and _offender(why)["key"] in RULE_KINDS:
             # A rule notices late, and the node that took the operation is seldom the one that has lost it.
-            fault = "; ".join(
-                f"{_describe_fault(record)}: {record['proof']}" for record in begun[-MAX_RECENT_FAULTS:]
-            )
+            fault = ", then ".join(map(_fault_in_words, begun[-MAX_RECENT_FAULTS:]))
             fault_logs = logs_after(begun, started, logs)
             title = ""
             lines = []
@@ -168,19 +172,21 @@ def errors_between(nodes: Iterable[str], start: float, end: float, logs: Path) -
 
 
 def as_text(causes: Iterable[Record]) -> str:
-    """Format the result of `find` for a terminal."""
+    """Format the result of `find` for a terminal.
+
+    A rule notices late, so no few lines of a log explain it. Only the page has its logs.
+    """
     lines = []
     for cause in causes:
         why = cause["why"]
-        facts = {"node": cause["answered"] + _writer(why), "fault": cause["fault"], "log": cause["log_title"]}
+        facts = {"node": cause["answered"] + _writer(why), "fault": cause["fault"]}
         lines += [
             f"{cause['check']} {cause['names'][0]}: {cause['headline']}",
             f"  why: {'; '.join(filter(None, (why['text'], why.get('evidence'))))}",
             *(f"  {name}: {text}" for name, text in facts.items() if text),
-            *(f"    {line}" for line in cause["log"]),
         ]
-        for log in (log for log in cause["fault_logs"] if log["lines"]):
-            lines += [f"  log of {log['node']} after the fault:", *(f"    {line}" for line in log["lines"])]
+        if cause["log_title"] and _offender(why)["key"] not in RULE_KINDS:
+            lines += [f"  log: {cause['log_title']}", *(f"    {line}" for line in cause["log"])]
     return "\n".join(lines)
 
 
@@ -256,6 +262,17 @@ def _describe_fault(fault: Record) -> str:
     return f"{fault['spec']}{where} ({fault['from']:.2f} to {fault['to']:.2f} s)"
 
 
+def _fault_in_words(fault: Record) -> str:
+    """As in `kill on api and db from 2.10 to 3.10 s`. A fault between groups of nodes keeps its spec."""
+    kind, _, targets = fault["spec"].partition("@")
+    *others, last = fault["nodes"] or [""]
+    what = fault["spec"]
+    if last and "/" not in targets:
+        nodes = f"{', '.join(others)} and {last}" if others else last
+        what = f"{re.sub(r':for=[^:]*', '', kind)} on {nodes}"
+    return f"{what} from {fault['from']:.2f} to {fault['to']:.2f} s"
+
+
 def _log(file: Path | None, started: float, since: float, until: float) -> tuple[str, list[str]]:
     """Return a title, and the last lines that a node wrote between two times of the run, each with its time.
 
@@ -287,7 +304,27 @@ def _lines(file: Path, started: float) -> Iterator[tuple[float | None, str]]:
                     timestamp = None
             text = line[timestamp.end() :] if timestamp and not timestamp.start() else line
             if text.strip():
-                yield at, text[: 2 * MAX_LINE_LENGTH]
+                yield at, _in_words(text)[: 2 * MAX_LINE_LENGTH]
+
+
+def _in_words(line: str) -> str:
+    """Rewrite a JSON log line as `WARNING link lost: it timed out (peer=db)`. Other lines stay as they are."""
+    record = None
+    if line.lstrip().startswith("{"):
+        with suppress(ValueError, RecursionError):
+            record = json.loads(line)
+    if record is None or record.keys().isdisjoint(_MESSAGE_KEYS):
+        return line
+
+    def take(keys: Sequence[str]) -> str:
+        return next((str(record.pop(key)) for key in keys if record.get(key)), "")
+
+    text = f"{take(_LEVEL_KEYS).upper()} {take(_MESSAGE_KEYS)}"
+    if error := take(_ERROR_KEYS):
+        text += f": {error}"
+    if fields := [f"{key}={value}" for key, value in record.items() if key not in _OMITTED_KEYS and value]:
+        text += f" ({', '.join(fields)})"
+    return text
 
 
 def _shown(at: float | None, line: str) -> str:

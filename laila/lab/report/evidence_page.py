@@ -66,16 +66,22 @@ def page_data(run: SavedRun) -> dict[str, Any]:
     end = max([result.seconds, *(event["t"] for event in events)])
     injected = faults(result.faults, events, end)
     ops = operations(run.history)
-    extra_nodes = (environment.get("topology") or {}).get("extra_nodes", ())
-    extra = {node["name"]: node.get("label") or "extra" for node in extra_nodes}
+    topology = environment.get("topology") or {}
+    extra = {node["name"]: node.get("label") or "extra" for node in topology.get("extra_nodes", ())}
     named = [*result.nodes, *(event["node"] for event in events if event.get("node") in extra)]
     named += [node for fault in injected for node in fault["nodes"]] + ops["tables"]["node"]
     named += [event["node"] for event in events if event["what"] == "bad" and event.get("node")]
     test = f"_{TEST}" if TEST in (*result.nodes, *extra) else TEST
     names = sorted(dict.fromkeys(named), key=lambda name: name != test)
     causes = causes_of(run)[:MAX_CAUSES]
+    applications = {node["name"] for node in topology.get("nodes", ()) if node.get("application")}
+    peers = [name for name in names if name not in applications]
     node_rows = [
-        {**node_row(name, names, name in result.nodes, events, end), "extra": extra.get(name, "")}
+        {
+            **node_row(name, peers, name in result.nodes and name in peers, events, end),
+            "extra": extra.get(name, ""),
+            "application": name in applications,
+        }
         for name in names
     ]
     logs = [f"logs/{row['name']}.log" for row in node_rows if row["life"] or not row["extra"]]
@@ -299,7 +305,7 @@ def tile(number: str, text: str, bad: bool = False) -> dict[str, Any]:
 def node_row(
     name: str, names: Sequence[str], member: bool, events: Sequence[Mapping[str, Any]], end: float
 ) -> dict[str, Any]:
-    """One node over time. Its view of its peers is drawn for members only, not for extra nodes."""
+    """One node over time. Its view of its peers is drawn for members only, not for extra nodes and applications."""
     own = [event for event in events if event.get("node") == name]
     return {
         "name": name,

@@ -277,9 +277,7 @@ class RunResult:
             problem = "1 required promise was not checked. To waive it"
         else:
             problem = f"{len(unchecked)} required promises were not checked. To waive them"
-        return (
-            f"{problem}, write this in a topology file: promises = {json.dumps(others, ensure_ascii=False)}"
-        )
+        return f"{problem}, write this in a topology file:\n  promises = {json.dumps(others, ensure_ascii=False)}"
 
     @property
     def errors(self) -> str:

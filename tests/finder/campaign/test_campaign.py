@@ -160,7 +160,7 @@ def test_a_bug_that_needs_two_faults_is_found_and_drawn(tmp_path: Path, browser:
         "return [...document.querySelectorAll('.failure .broken title')].map(one => one.textContent)"
     )[-1] == ("POST /refund/*: dropped")
     assert "POST /seat/*" in browser.run("return document.querySelectorAll('.diagrams svg')[1].textContent")
-    assert "Log of api" in browser.text(".failure dl")
+    assert re.search("what .*api.* logged", browser.text(".failure dl"))
     assert browser.errors() == []
 
 

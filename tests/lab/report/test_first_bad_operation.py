@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from laila.cli.main import main
-from laila.lab.checkers import atomic, queues, sessions, sets, swaps
+from laila.lab.checkers import atomic, queues, rules, sessions, sets, swaps
 from laila.lab.checkers.operations import OK, UNKNOWN, Op
 from laila.lab.checkers.verdict import LOST_WRITE, STALE_READ, Judgement
 from laila.lab.faults.base import FaultRecord
@@ -333,3 +333,36 @@ def test_the_logs_after_a_fault_show_errors_first_and_no_credentials(tmp_path: P
         ["7.00 s  ERROR at postgres://app:***@db with password=*** and Bearer ***"],
         ["9.00 s  checkpoint"],
     ]
+
+
+def test_a_rule_names_its_fault_in_one_sentence_and_only_the_page_has_the_logs(tmp_path: Path) -> None:
+    error = "it closed the connection, " * 15
+    record = {
+        "time": "2027-01-15T08:00:02Z",
+        "level": "warning",
+        "event": "link lost",
+        "peer": "db",
+        "error": error,
+    }
+    (tmp_path / "api.log").write_text(json.dumps(record))
+    kill = {
+        **fault("kill:for=1@api.db.web", 1, 2, 3),
+        "nodes": ["api", "db", "web"],
+        "proof": "pid 7 is gone",
+    }
+    evaluation = Op("rules", "test", "holds()", rules.ALWAYS, None, False, 4, 5, error="it was sold twice")
+    found = causes.find(
+        [rules.judge_rule("holds", rules.ALWAYS, 0, [evaluation]).to_dict()], [kill], STARTED, tmp_path
+    )
+    assert causes.as_text(found).splitlines()[1:] == [
+        "  why: it was sold twice",
+        "  fault: kill on api, db and web from 1.00 to 2.00 s",
+    ]
+    assert found[0]["fault_logs"][0]["lines"] == (f"2.00 s  WARNING link lost: {error} (peer=db)",)
+
+
+def test_an_application_is_no_peer(tmp_path: Path) -> None:
+    run = folders.read(run_folder(tmp_path / "run", OLD, 10.0).path)
+    run.environment["topology"]["nodes"][1]["application"] = True
+    sees = {lane["name"]: list(lane["sees"]) for lane in evidence_page.page_data(run)["lanes"]}
+    assert (sees["node1"], sees["node2"]) == (["node3", "node4", "node5"], [])

@@ -49,10 +49,7 @@
       ["Node", cause.answered],
       ["Fault", cause.fault],
       ["Log", log],
-      ...(failures.length ? [] : cause.fault_logs).map((one) => [
-        `Log of ${one.node}`,
-        one.lines.length && el("pre", {}, one.lines.join("\n")),
-      ]),
+      ["Logs", failures.length ? null : foldedLogs(cause.fault_logs)],
       ...totals,
     ].filter(([, content]) => content);
   }

@@ -40,3 +40,15 @@ $("facts").textContent = [
 ]
   .filter(Boolean)
   .join("  ·  ");
+
+// The excerpts of several nodes' logs in one folded element; null if they are all empty.
+function foldedLogs(logs) {
+  const written = logs.filter((log) => log.lines.length);
+  if (!written.length) return null;
+  return el(
+    "details",
+    {},
+    el("summary", {}, `what ${written.map((log) => log.node).join(", ")} logged`),
+    ...written.map((log) => el("pre", {}, el("b", {}, log.node), "\n", log.lines.join("\n"))),
+  );
+}

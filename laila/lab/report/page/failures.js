@@ -77,10 +77,7 @@
       ["Fault", failure.fault],
       ["Test", failure.test && el("code", {}, failure.test)],
       ["Its output", failure.output && el("pre", {}, failure.output)],
-      ...failure.logs.map((log) => [
-        `Log of ${log.node}`,
-        log.lines.length ? el("pre", {}, log.lines.join("\n")) : "nothing after the fault",
-      ]),
+      ["Logs", foldedLogs(failure.logs)],
       ["Exits", failure.exits],
       ["Replays", failure.replays && `${failure.failed_replays} of ${failure.replays} failed again`],
       ["Note", failure.remark],

@@ -2,7 +2,7 @@
 "use strict";
 
 (function () {
-  const nodes = data.lanes.filter((lane) => !lane.extra && result.nodes.includes(lane.name));
+  const nodes = data.lanes.filter((lane) => !lane.extra && !lane.application && result.nodes.includes(lane.name));
   if (
     !nodes.some((lane) => Object.values(lane.sees).some((spans) => spans.length)) &&
     !result.steps.some((step) => step.key === "links")
