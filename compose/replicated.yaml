@@ -11,7 +11,7 @@
 #
 # The secret file is mounted with its owner and mode unchanged, and the nodes read it as uid 10001. For a stricter mode
 # than 644, run as root: chown 10001 compose/secret.txt && chmod 400 compose/secret.txt
-# Set LAILA_SECRET_FILE to use another file, and LAILA_IMAGE to use another image.
+# Set LAILA_HOST_SECRETS_DIR to keep the secret and the credentials elsewhere, and LAILA_IMAGE to use another image.
 # The network `peers` is internal: the nodes publish no port on the host, and can reach only the containers on it.
 name: laila-replicated
 
@@ -93,6 +93,7 @@ services:
       LAILA_STATE_DIR: /tmp/state
 
 networks:
+  default: {} # podman-compose needs it declared
   peers:
     internal: true
 
@@ -103,9 +104,9 @@ volumes:
 
 secrets:
   laila_secret:
-    file: ${LAILA_SECRET_FILE:-./secret.txt}
+    file: ${LAILA_HOST_SECRETS_DIR:-.}/secret.txt
   # `laila secret rotate --compose` finds these two by their names.
   laila_write_credential:
-    file: ./write-credential.txt
+    file: ${LAILA_HOST_SECRETS_DIR:-.}/write-credential.txt
   laila_read_credential:
-    file: ./read-credential.txt
+    file: ${LAILA_HOST_SECRETS_DIR:-.}/read-credential.txt

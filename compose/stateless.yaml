@@ -81,15 +81,16 @@ services:
       LAILA_STATE_DIR: /tmp/state
 
 networks:
+  default: {} # podman-compose needs it declared
   peers:
 
 secrets:
   laila_secret:
-    file: ${LAILA_SECRET_FILE:-./secret.txt}
+    file: ${LAILA_HOST_SECRETS_DIR:-.}/secret.txt
   laila_server:
     file: ${LAILA_SERVER_FILE:-./server.txt}
   # `laila secret rotate --compose` finds these two by their names.
   laila_write_credential:
-    file: ./write-credential.txt
+    file: ${LAILA_HOST_SECRETS_DIR:-.}/write-credential.txt
   laila_read_credential:
-    file: ./read-credential.txt
+    file: ${LAILA_HOST_SECRETS_DIR:-.}/read-credential.txt

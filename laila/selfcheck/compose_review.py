@@ -5,11 +5,11 @@ This reads files only, and happens before anything starts. `stand_ins` lists why
 
 from __future__ import annotations
 
-import os
 import re
 import stat
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 
 from laila.errors import BadConfig, WeakSecret
@@ -23,7 +23,8 @@ from laila.system.secret import check_secret
 
 CREDENTIALS = {"laila_write_credential": Role.WRITE, "laila_read_credential": Role.READ}
 """The secrets of a project that hold the credentials of its applications."""
-_DEFAULT_SECRET = "secret.txt"  # noqa: S105  a file name
+_GENERATED_FOLDER = "laila-cluster"
+"""Where `laila init` puts the secret and the credentials."""
 _IMAGE_USER = "10001:0"
 _MAX_FILE_BYTES = 1 << 16
 _HOST = re.compile(
@@ -43,25 +44,31 @@ def review(spec: ComposeSpec, nodes: Collection[str], secret_name: str) -> FileR
     everything = table
     with suppress(BadConfig):  # an inactive service may need a file or a variable that is missing
         everything = compose_file.read(spec.files, ["*"])
-    definitions = everything.get("secrets") or {}
     problem, distant = _review_networks(everything, nodes, table["services"])
+    definitions = {
+        name: _with_content(definition, spec.files)
+        for name, definition in (everything.get("secrets") or {}).items()
+    }
+    found = FileReview(
+        start_problem=next(_unavailable_secrets(table, definitions, secret_name), ""),
+        application_problem=problem,
+        distant_application=distant,
+    )
     if (
         definition := definitions.get(secret_name)
     ) is None:  # the nodes get the real one, and judge it themselves
-        return FileReview(application_problem=problem, distant_application=distant)
+        return found
     where = _where(definition)
     try:
         secrets = _lines(definition)
     except OSError as error:
-        if isinstance(error, FileNotFoundError) and Path(where).name == _DEFAULT_SECRET:
-            return FileReview(missing_secret=where, application_problem=problem, distant_application=distant)
-        unread = f"{where} cannot be read ({error.strerror})"
-        return FileReview(why_unread=unread, application_problem=problem, distant_application=distant)
+        if found.start_problem:
+            return found
+        return replace(found, why_unread=f"{where} cannot be read ({error.strerror})")
     if flaw := _flaw_of(secrets):
-        return FileReview(secret_problem=f"no node accepts the secret in {where}: {flaw}")
+        return replace(found, secret_problem=f"no node accepts the secret in {where}: {flaw}")
     problem = problem or next(_wrong_credentials(definitions, secrets, where), "")
-    problem = problem or next(_unreadable_credentials(everything), "")
-    return FileReview(application_problem=problem, distant_application=distant)
+    return replace(found, application_problem=problem or next(_unreadable_credentials(everything), ""))
 
 
 # -- the secret and the credentials
@@ -71,12 +78,60 @@ def _where(definition: Table) -> str:
     return str(definition.get("file") or f"${definition.get('environment')}")
 
 
+def _with_content(definition: Table, files: Sequence[str]) -> Table:
+    """Add the `content` of a secret that comes from a variable, if that is set."""
+    if (
+        "environment" not in definition
+        or (value := compose_file.variable(files, definition["environment"])) is None
+    ):
+        return definition
+    return {**definition, "content": value}
+
+
+def _unavailable_secrets(table: Table, definitions: Table, secret_name: str) -> Iterator[str]:
+    """Describe the secrets that compose could not give to the active services. Their stand-ins exist in any case."""
+    for service, settings in table["services"].items():
+        for name in (reference["source"] for reference in settings.get("secrets") or ()):
+            definition = definitions[name]
+            is_ours = name == secret_name or name in CREDENTIALS
+            if "environment" in definition and "content" not in definition:
+                problem = f"the variable {definition['environment']} is not set"
+            elif "file" in definition and (flaw := _flaw_of_file(Path(definition["file"]), is_ours)):
+                problem = f"{definition['file']} {flaw}"
+            else:
+                continue
+            yield f"{service} cannot get the secret {name}, because {problem}{_remedy(name, definitions, secret_name)}"
+
+
+def _flaw_of_file(file: Path, is_ours: bool) -> str:
+    """Compose mounts a directory too, which may suit another program."""
+    try:
+        return "is a directory" if stat.S_ISDIR(file.stat().st_mode) and is_ours else ""
+    except (FileNotFoundError, NotADirectoryError):
+        return "does not exist"
+    except OSError:  # the engine may have more rights
+        return ""
+
+
+def _remedy(name: str, definitions: Table, secret_name: str) -> str:
+    file = Path(definitions[name].get("file", ""))
+    if file.parent.name == _GENERATED_FOLDER:
+        return "; in a new clone, `laila init` creates it"
+    if name == secret_name:
+        return "; `laila secret new` prints one"
+    if name in CREDENTIALS:
+        return f"; `laila secret credential {CREDENTIALS[name].name.lower()}` prints it"
+    return ""
+
+
 def _lines(definition: Table) -> list[str]:
     """Return the lines of a secret that are not empty. Raises OSError."""
     if "file" in definition:
         with Path(definition["file"]).open("rb") as file:
             text = file.read(_MAX_FILE_BYTES).decode("utf-8", "replace")
-    elif (text := definition.get("content") or os.environ.get(definition.get("environment", ""), "")) == "":
+    elif "content" in definition:
+        text = definition["content"]
+    else:
         raise OSError(0, "only compose knows its value")
     return [line.strip() for line in text.splitlines() if line.strip()]
 

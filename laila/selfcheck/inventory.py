@@ -11,7 +11,7 @@ from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:  # client programs import this module, and need no driver
-    from laila.lab.drivers.deployment import Entrance, Storage
+    from laila.lab.drivers.deployment import Application, Entrance, Storage
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,6 +57,7 @@ class Inventory:
     """The address that the node gives to its peers, if one is configured."""
     denied: tuple[str, ...] = ()
     """The pools and services that the node's access rules deny to the lab's clients, by their names in such rules."""
+    secret_file: str = ""
     listens_on_loopback: bool = False
     warnings: tuple[str, ...] = ()
     """What the node says about variables that look like misspelled settings."""
@@ -70,8 +71,8 @@ class FileReview:
     """Why no node would accept the secret."""
     why_unread: str = ""
     """Why the lab could not judge the secret."""
-    missing_secret: str = ""
-    """The path of the secret, if that is the default one and has not been created yet."""
+    start_problem: str = ""
+    """Why compose could not give a service one of its secrets."""
     application_problem: str = ""
     """Why the nodes would not serve one of the project's applications."""
     distant_application: str = ""
@@ -85,6 +86,7 @@ class Surroundings:
     storage: Mapping[str, Mapping[str, Storage]] = field(default_factory=dict)
     """For each node, the storage at each mount point."""
     entrances: tuple[Entrance, ...] = ()
+    applications: tuple[Application, ...] = ()
     spared_pools: tuple[str, ...] = ()
     """The pools that the lab may not write to, because their server is not part of the copy."""
     files: FileReview = FileReview()

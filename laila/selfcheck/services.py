@@ -1,12 +1,17 @@
-"""Recognize laila nodes among compose services, containers and Kubernetes workloads, before any of them is asked."""
+"""Recognize laila's nodes and their applications among services, containers and workloads, by their settings."""
 
 from __future__ import annotations
 
+import dataclasses
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import PurePosixPath
 from typing import Any
 
 from laila.errors import BadConfig
+from laila.lab.drivers.deployment import Application
+from laila.replication.addresses import SCHEME
+from laila.system.secret import CONTAINER_SECRET
 
 Table = dict[str, Any]
 _RUNS_NODE = re.compile(r"(^|[\s/;&])laila(\.cli\.main)?\s+node(\s|$)")
@@ -43,6 +48,25 @@ def is_node(service: Mapping[str, Any]) -> bool:
     # `node server.js` is Node.js.
     has_only_flags = all(word.startswith("--") for word in command[1:2])
     return command[0] == "node" and has_only_flags and (has_settings or has_image or "--config" in command)
+
+
+def runs_node(application: Application) -> bool:
+    """Whether something that the topology does not list as a node is one all the same."""
+    return is_node(
+        {**dataclasses.asdict(application), "secrets": [{"source": name} for name in application.secrets]}
+    )
+
+
+def given_addresses(application: Application) -> Iterator[tuple[str, str]]:
+    """Yield each variable that tells an application where the nodes are, with its value.
+
+    An `env_file` may give these to all services, so only one that has a credential is taken to dial.
+    """
+    credential = PurePosixPath(application.environment.get("LAILA_SECRET_FILE") or CONTAINER_SECRET)
+    if any(map(credential.is_relative_to, application.mount_points)):
+        for variable, value in application.environment.items():
+            if value.startswith(SCHEME) or (variable == "LAILA_NODE" and value):
+                yield variable, value
 
 
 def node_workloads(workloads: Sequence[Table], objects: Sequence[Table]) -> list[tuple[Table, str]]:

@@ -25,6 +25,7 @@ from laila.lab.run.steps import SkipStep, StepContext
 from laila.lab.topology import Topology, VolumeSpec
 from laila.lab.workloads.base import ClientId, Workload
 from laila.selfcheck.commands import client_argv, command, common_options, run_directory
+from laila.selfcheck.entrances import entrances_of
 from laila.selfcheck.inventory import Inventory, Surroundings
 from laila.selfcheck.link_monitor import LinkMonitor
 from laila.selfcheck.nodes import (
@@ -35,6 +36,7 @@ from laila.selfcheck.nodes import (
     peer_names,
     surroundings,
 )
+from laila.selfcheck.services import runs_node
 from laila.selfcheck.summary import summarize
 from laila.selfcheck.thresholds import LailaThresholds
 from laila.system.concurrency import in_parallel, wait_until
@@ -134,10 +136,12 @@ class LailaSession(SystemSession):
                 f"the pool {name} at {','.join(pool.hosts)} ({entries})" for name, pool in outside.items()
             )
             note_written(self.driver, places)
+        applications = tuple(one for one in deployment.applications() if not runs_node(one))
         return replace(
             surroundings(self.topology),
+            applications=applications,
             storage={node: deployment.storage(node) for node in nodes},
-            entrances=tuple(deployment.entrances({node: one.ports["peers"] for node, one in nodes.items()})),
+            entrances=entrances_of(deployment, applications, nodes),
             spared_pools=() if may_write else tuple(outside),
         )
 
@@ -212,8 +216,6 @@ class LailaSession(SystemSession):
             self.findings, self.names, self.history.events, bool(self.context.trial.judgements)
         )
         caveats = [f"A warning of {warning}" for warning in self._warnings()]
-        if path := surroundings(self.topology).files.missing_secret:
-            caveats.append(f"{path} does not exist yet, so the lab made a secret")
         return replace(summary, caveat=". ".join(caveats))
 
     def causes(self) -> list[str]:

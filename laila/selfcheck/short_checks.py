@@ -9,10 +9,11 @@ not the way in which it is deployed.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import ClassVar
 
-from laila.errors import BadConfig
+from laila.errors import BadConfig, LailaError
 from laila.lab.report.result import Promise
 from laila.lab.run.steps import Step
 from laila.lab.run.system import Defaults
@@ -137,18 +138,24 @@ class DeploymentSystem(PromisesSystem):
         )
         return learned.completed()
 
-    def compose_secrets(self, names: Collection[str], token: Callable[[str], str]) -> Mapping[str, str]:
+    def compose_secrets(self, secrets: Mapping[str, str], token: Callable[[str], str]) -> Mapping[str, str]:
         """Return new contents for the project's secrets.
 
-        With a secret of the run's own, these nodes cannot join the real ones. Applications get its credentials.
+        With a secret of the run's own, these nodes cannot join the real ones. Whatever has the real secret or one of
+        its credentials gets the corresponding new one.
         """
-        if self.secret_name not in names:
+        if self.secret_name not in secrets:
             return {}
         secret = token("main")
-        return {
-            self.secret_name: secret,
-            **{key: credential(secret, role) for key, role in CREDENTIALS.items()},
-        }
+        new = {name: credential(secret, role) for name, role in CREDENTIALS.items() if name in secrets}
+        new[self.secret_name] = secret
+        replacements = {secrets[name]: content for name, content in new.items() if secrets[name]}
+        with suppress(LailaError):  # `compose_review` says what is wrong with the real secret
+            real = secrets[self.secret_name]
+            replacements |= {
+                credential(real, role): credential(secret, role) for role in CREDENTIALS.values()
+            }
+        return {name: replacements[line] for name, line in secrets.items() if line in replacements} | new
 
     def preconditions(self, topology: Topology) -> Sequence[Step]:
         chosen = []
@@ -162,6 +169,10 @@ class DeploymentSystem(PromisesSystem):
             chosen.append(steps.USABLE)
         if any(not entrance.not_checked for entrance in self.surroundings.entrances):
             chosen.append(steps.APPLICATION)
+        if topology.source.defines_nodes and not topology.source.borrowed:
+            chosen.append(steps.STARTS)
+        if self.surroundings.applications:
+            chosen.append(steps.PRIVATE)
         if writable_shared_pools(topology):
             chosen.append(steps.VISIBLE)
         # What a hook does matters to every verdict, even to that of a single trial.

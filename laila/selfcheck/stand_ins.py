@@ -158,8 +158,9 @@ def _suspended_schedules(topology: Topology, steps: Collection[str]) -> Iterator
 STAND_INS = (
     StandIn(
         "The secret and credentials of a compose project",
-        "The copy gets new ones, so that it cannot join the real nodes.",
-        "The real files must be valid, belong together, and have an owner and mode that let their services read them.",
+        "The copy gets new ones from the same kind of source, so that it cannot join the real nodes.",
+        "The real ones must exist, be valid, belong together, and have an owner and mode that let their services read "
+        "them.",
         _unread_secret,
     ),
     StandIn(
@@ -194,13 +195,14 @@ STAND_INS = (
     StandIn(
         "Your namespace, or your external networks",
         "The copy runs in new ones.",
-        "An address that names the real ones stops the check before it starts.",
+        "An address that names the real ones stops the check before it starts. An external network or volume must "
+        "exist.",
     ),
     StandIn(
         "Applications",
         "The lab's clients run in the nodes' containers.",
-        "One more runs in a pod or container of its own, and connects through the Service and the policies with the "
-        "write credential. Every node must serve what it writes.",
+        "One more runs in a pod or container of its own, and dials with the write credential: the addresses in your "
+        "applications' variables, or else the Service or the nodes. Every node must serve what it writes.",
         _unreached_applications,
     ),
     StandIn(
@@ -235,7 +237,13 @@ STAND_INS = (
     StandIn(
         "Restart policies, host ports and log drivers",
         "The lab restarts nodes itself, publishes at free ports, and keeps the logs.",
-        "No promise depends on them.",
+        "The real policies must be valid, no two services may have one host port, and each log driver must start. "
+        "Another program may have a port, as your running deployment does.",
+    ),
+    StandIn(
+        "Images that a compose project builds",
+        "The lab builds your services again, under tags of its own.",
+        "The nodes use the image that you have, if there is one.",
     ),
 )
 

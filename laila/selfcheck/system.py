@@ -168,7 +168,7 @@ class LailaSystem(System):
         has_replicas = any(
             replicas_of(replace(topology, system=self), name) for name in topology.system_names
         )
-        own_variables = {"LAILA_SECRET_FILE": "{random:main}", "LAILA_IMAGE": "{image}"}
+        own_variables = {} if self.is_deployment else {"LAILA_IMAGE": "{image}"}
         may_lock = (
             not self.is_known(topology) or topology.volumes or cluster_pool(replace(topology, system=self))
         )
@@ -191,7 +191,7 @@ class LailaSystem(System):
             volumes_image=topology.volumes_image or VOLUMES.name,
             user=topology.user or UID,
             package=PACKAGE,
-            compose_variables={**({} if self.is_deployment else own_variables), **topology.compose_variables},
+            compose_variables={**own_variables, **topology.compose_variables},
             failover=False,  # an election does not wait for `dead_after`
             roles={**self.roles(topology), **topology.roles},
             data_files=topology.data_files or ("replica/*.maif" if has_replicas else ""),

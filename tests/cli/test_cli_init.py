@@ -14,6 +14,7 @@ import pytest
 import yaml
 
 from laila.cli.main import main
+from laila.lab.drivers.compose import file as compose_file
 from laila.system.authorities import credential
 from laila.system.files.shipped import COMPOSE
 from laila.system.keyring import Role
@@ -57,7 +58,9 @@ def test_only_the_owner_and_containers_can_read_the_secrets(tmp_path: Path) -> N
     assert stat.S_IMODE((tmp_path / "laila-cluster").stat().st_mode) == 0o700
 
 
-def test_an_existing_project_gets_laila_beside_its_files(tmp_path: Path) -> None:
+def test_an_existing_project_gets_laila_beside_its_files(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     own = {
         "docker-compose.yml": b"services:\n  app:\n    image: mine\n",
         "docker-compose.override.yml": b"services: {}\n",
@@ -73,6 +76,8 @@ def test_an_existing_project_gets_laila_beside_its_files(tmp_path: Path) -> None
     assert b"-f docker-compose.override.yml -f compose.laila.yaml up" in after["README.laila.md"]
     assert tomllib.loads(after["lab.toml"].decode())["compose"] == [*list(own)[:2], "compose.laila.yaml"]
     assert b'mark.lab("compose.tickets.yaml")' in after["test_tickets.py"]
+    assert b"run: laila lab check lab.toml" in after[".github/workflows/laila.yml"]
+    assert "tmpfs: [/app/laila-cluster]" in capsys.readouterr().out
 
 
 def test_the_compose_files_may_be_named_in_dotenv(tmp_path: Path) -> None:
@@ -108,6 +113,16 @@ def test_laila_avoids_the_names_of_the_user_whose_services_are_nodes(tmp_path: P
 def test_a_folder_whose_name_compose_cannot_use(tmp_path: Path) -> None:
     assert main(["init", str(tmp_path / "切符")]) == 0
     assert "tickets" in topologies.load(str(tmp_path / "切符/lab.toml")).names
+
+
+@pytest.mark.real
+@pytest.mark.container
+def test_the_settings_of_an_application_may_be_in_dotenv(tmp_path: Path) -> None:
+    main(["init", str(tmp_path)])
+    table = compose_file.read([str(tmp_path / "compose.yaml")])
+    settings = table["services"]["tickets"]["environment"]
+    (tmp_path / ".env").write_text("".join(f"{name}={value}\n" for name, value in settings.items()))
+    assert compose_file.read([str(tmp_path / "compose.yaml")]) == table
 
 
 def test_the_secrets_stay_out_of_images(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

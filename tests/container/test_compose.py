@@ -37,7 +37,11 @@ class Project:
             timeout=180,
             check=check,
             stdin=subprocess.DEVNULL,
-            env={**os.environ, "LAILA_SECRET_FILE": str(self.secret), "LAILA_IMAGE": replicated().image},
+            env={
+                **os.environ,
+                "LAILA_HOST_SECRETS_DIR": str(self.secret.parent),
+                "LAILA_IMAGE": replicated().image,
+            },
         )
 
 
@@ -52,11 +56,11 @@ def secret(tmp_path: Path) -> Path:
 
 @pytest.mark.thorough
 def test_a_missing_secret_is_said(tmp_path: Path) -> None:
-    project = Project("replicated", tmp_path / "nowhere.txt")
+    project = Project("replicated", tmp_path / "nowhere/secret.txt")
     try:
         done = project.run("up", "--wait", "--no-build", check=False)
         assert done.returncode != 0
-        assert "nowhere.txt" in done.stderr
+        assert "nowhere/secret.txt" in done.stderr
     finally:
         project.run("down", "--volumes", check=False)
 

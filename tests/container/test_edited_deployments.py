@@ -8,8 +8,11 @@ import json
 import re
 import secrets
 import shlex
+import subprocess
+import sys
 from collections.abc import Callable
 from pathlib import Path
+from typing import Any
 from urllib.parse import urlsplit
 
 import psycopg
@@ -19,6 +22,8 @@ import laila
 from laila.lab.drivers.compose import file as compose_file
 from laila.lab.drivers.compose.file import Table
 from laila.selfcheck.images import NODE
+from laila.system.authorities import credential
+from laila.system.keyring import Role
 from laila.testing import topologies
 from tests.support.effort import amount
 from tests.support.labs import lab
@@ -27,6 +32,7 @@ pytestmark = [pytest.mark.container, pytest.mark.usefixtures("engine")]
 
 COMPOSE = Path(__file__).parents[2] / "compose"
 STATE = "/var/lib/laila"
+SECRET = laila.new_secret()
 Edit = Callable[[Table, Path], None]
 
 
@@ -39,6 +45,7 @@ def check(
     name: str, edit: Edit, directory: Path, *options: str, promises: list[str] | None = None
 ) -> tuple[int, str]:
     table = copy.deepcopy(shipped(name))
+    table["secrets"]["laila_secret"] = write_secret(directory / "secret.txt", SECRET)
     edit(table, directory)
     file = directory / "mine.yaml"
     file.write_text(json.dumps(table))
@@ -47,6 +54,32 @@ def check(
         file.write_text(f'compose = "mine.yaml"\npromises = {json.dumps(promises)}')
     done = lab("check", str(file), "--out", str(directory / "runs"), *options)
     return done.returncode, done.stdout + done.stderr
+
+
+def write_secret(file: Path, content: str) -> Table:
+    file.write_text(content)
+    file.chmod(0o644)
+    return {"file": str(file)}
+
+
+def add_credential(table: Table, directory: Path) -> None:
+    content = credential(SECRET, Role.WRITE)
+    table["secrets"]["laila_write_credential"] = write_secret(directory / "write-credential.txt", content)
+
+
+def add_shop(table: Table, directory: Path, **settings: Any) -> None:
+    """Add an application that is healthy, although it never connects."""
+    add_credential(table, directory)
+    table["services"]["shop"] = {
+        "image": NODE.name,
+        "entrypoint": ["sleep", "600"],
+        "init": True,
+        "networks": ["peers"],
+        "secrets": [{"source": "laila_write_credential", "target": "laila_secret"}],
+        "environment": {"LAILA_NODE": "node1:7400"},
+        "healthcheck": {"test": ["CMD", "true"], "interval": "1s"},
+        **settings,
+    }
 
 
 def mount_at(target: str, service: Table) -> Table:
@@ -93,10 +126,7 @@ def on_loopback(table: Table, directory: Path) -> None:
 
 
 def other_secret(table: Table, directory: Path) -> None:
-    file = directory / "other.txt"
-    file.write_text(laila.new_secret())
-    file.chmod(0o644)
-    table["secrets"]["other"] = {"file": str(file)}
+    table["secrets"]["other"] = write_secret(directory / "other.txt", laila.new_secret())
     table["services"]["node3"]["secrets"] = [{"source": "other", "target": "laila_secret"}]
 
 
@@ -125,7 +155,6 @@ def without_locks(table: Table, directory: Path) -> None:
 
 def weak_secret(table: Table, directory: Path) -> None:
     (directory / "secret.txt").write_text("changeme")
-    table["secrets"]["laila_secret"] = {"file": "./secret.txt"}
 
 
 def removes_locks(table: Table, directory: Path) -> None:
@@ -155,7 +184,69 @@ def private_cluster(table: Table, directory: Path) -> None:
         service["environment"] |= {"LAILA_POOLS": "cluster=memory", "LAILA_REPLICAS": ""}
 
 
+def missing_secret(table: Table, directory: Path) -> None:
+    (directory / "secret.txt").unlink()
+
+
+def unknown_address(table: Table, directory: Path) -> None:
+    add_shop(table, directory, environment={"LAILA_LOCKS": "laila://laila:7400/cluster"})
+
+
+def slow_application(table: Table, directory: Path) -> None:
+    """Its second health check passes, but compose has given up by then."""
+    test = ["CMD-SHELL", "test -f /tmp/ready || { touch /tmp/ready; false; }"]
+    add_shop(
+        table, directory, healthcheck={"test": test, "interval": "1s", "retries": 1, "start_period": "1ms"}
+    )
+
+
+def crashing_application(table: Table, directory: Path) -> None:
+    add_shop(table, directory, entrypoint=["sh", "-c", "echo Error: no database; exit 3"])
+
+
+def missing_network(table: Table, directory: Path) -> None:
+    table["networks"]["peers"] = {"external": True, "name": "laila-test-nobody-has-this"}
+
+
+def unknown_log_driver(table: Table, directory: Path) -> None:
+    table["services"]["node2"]["logging"] = {"driver": "json"}
+
+
+def secret_in_a_mount(table: Table, directory: Path) -> None:
+    add_shop(table, directory, volumes=[".:/app:ro"])
+
+
+def secret_in_an_image(table: Table, directory: Path) -> None:
+    dockerfile = f"FROM {NODE.name}\nCOPY *.txt /app/"
+    add_shop(
+        table, directory, image="laila-test-shop", build={"context": ".", "dockerfile_inline": dockerfile}
+    )
+
+
 MISTAKES = {
+    missing_secret: (
+        "replicated",
+        "FAILED: .* node1 cannot get the secret laila_secret, .*secret.txt does not exist",
+    ),
+    unknown_address: (
+        "replicated",
+        r"FAILED .* cannot connect to laila:7400 \(LAILA_LOCKS of the service shop\)",
+    ),
+    slow_application: (
+        "replicated",
+        "FAILED: the whole deployment starts: shop became unhealthy before it was up",
+    ),
+    crashing_application: ("replicated", "FAILED: .* shop exited with code 3 .* Error: no database"),
+    missing_network: (
+        "replicated",
+        "FAILED: .* the external network laila-test-nobody-has-this does not exist",
+    ),
+    unknown_log_driver: ("replicated", "FAILED: .* the log driver of node2 does not work"),
+    secret_in_a_mount: (
+        "replicated",
+        "FAILED: .* shop can read the cluster's secret: it mounts it at /app/secret.txt",
+    ),
+    secret_in_an_image: ("replicated", "FAILED: .* it has it in its image"),
     wipes_replicas: (
         "replicated",
         "replica consistency FAILED an acknowledged write is gone .* the service tidy",
@@ -185,7 +276,7 @@ MISTAKES = {
 }
 
 
-@pytest.mark.thorough(but=["own_volume", "other_user"])
+@pytest.mark.thorough(but=["own_volume", "other_user", "slow_application", "secret_in_an_image"])
 @pytest.mark.parametrize("edit", MISTAKES)
 def test_a_mistake_is_named_in_the_verdict(edit: Edit, tmp_path: Path) -> None:
     """tests/selfcheck/test_deployment_steps.py checks secrets and replicas in every run, on edited inventories."""
@@ -208,15 +299,54 @@ def misspelled(table: Table, directory: Path) -> None:
     table["services"]["node2"]["environment"] |= {"LAILA_SECRET_FILE": "/none", "LAILA_SECRET_FIL": "/secret"}
 
 
+def one_host_port(table: Table, directory: Path) -> None:
+    table["networks"]["peers"]["internal"] = False
+    for service in table["services"].values():
+        service["ports"] = ["127.0.0.1:17480:7480"]
+
+
+def one_volume(table: Table, directory: Path) -> None:
+    table["volumes"]["node3"] = table["volumes"]["node2"]
+    for service in table["services"].values():
+        service["restart"] = "no"
+
+
+def secret_in_a_variable(table: Table, directory: Path) -> None:
+    (directory / ".env").write_text(f"THE_SECRET={SECRET}")
+    table["secrets"]["laila_secret"] = {"environment": "THE_SECRET"}
+
+
 @pytest.mark.parametrize(
     ("edit", "cause"),
-    [(limit_memory(16), "killed for lack of memory"), (misspelled, "did you mean LAILA_SECRET_FILE")],
-    ids=["memory", "misspelled"],
+    [
+        (limit_memory(16), "killed for lack of memory"),
+        (misspelled, "did you mean LAILA_SECRET_FILE"),
+        (one_host_port, "the host port 17480 is published more than once, by node1, node2, node3"),
+        (one_volume, "node2 and node3 keep their state in the same volume"),
+        (secret_in_a_variable, "in read-only service node1"),
+    ],
+    ids=["memory", "misspelled", "port", "volume", "variable"],
 )
 def test_a_node_that_does_not_start_gives_its_cause(edit: Edit, cause: str, tmp_path: Path) -> None:
     code, output = check("replicated", edit, tmp_path)
     assert code == 2, output
     assert cause in " ".join(output.partition("UNKNOWN: ")[2].split())
+
+
+@pytest.mark.long
+def test_the_lab_agrees_with_compose_on_random_edits(tmp_path: Path) -> None:
+    """The first edits; with --thorough, one of each kind."""
+    options = [
+        "--edits",
+        str(amount(2, 17)),
+        "--out",
+        tmp_path,
+        "--laila",
+        Path(sys.executable).with_name("laila"),
+    ]
+    argv = [sys.executable, COMPOSE.with_name("tools") / "compare-compose", *options]
+    done = subprocess.run(argv, capture_output=True, text=True, timeout=1800)
+    assert done.returncode == 0, done.stdout + done.stderr
 
 
 def test_each_node_runs_the_image_that_the_file_gives_it(tmp_path: Path) -> None:
@@ -229,10 +359,7 @@ def test_each_node_runs_the_image_that_the_file_gives_it(tmp_path: Path) -> None
 def on_database(address: str, **others: str) -> Edit:
     def edit(table: Table, directory: Path) -> None:
         for node, service in table["services"].items():
-            file = directory / f"{node}.txt"
-            file.write_text(others.get(node, address))
-            file.chmod(0o644)
-            table["secrets"][node] = {"file": str(file)}
+            table["secrets"][node] = write_secret(directory / f"{node}.txt", others.get(node, address))
             service["secrets"] = ["laila_secret", {"source": node, "target": "laila_server"}]
         del table["secrets"]["laila_server"]
 
@@ -295,9 +422,7 @@ def test_a_shipped_file_passes_all_faults(name: str, databases: list[str], tmp_p
 @pytest.mark.thorough
 def test_a_secret_that_the_nodes_cannot_read_is_not_hidden(tmp_path: Path) -> None:
     def private_secret(table: Table, directory: Path) -> None:
-        (directory / "secret.txt").touch(0o600)
-        (directory / "secret.txt").write_text(laila.new_secret())
-        table["secrets"]["laila_secret"] = {"file": "./secret.txt"}
+        (directory / "secret.txt").chmod(0o600)
 
     code, output = check("replicated", private_secret, tmp_path)
     assert code == 2, output
@@ -356,13 +481,13 @@ def make_it_ours(table: Table, directory: Path) -> None:
     table["services"]["db_3"]["user"] = "4242:0"
     table["secrets"]["alias"] = table["secrets"]["laila_secret"]
     table["services"]["db_2"]["secrets"] = [{"source": "alias", "target": "laila_secret"}]
-    table["secrets"]["laila_write_credential"] = {"file": "./write-credential.txt"}
+    add_credential(table, directory)
     table["services"]["app"] = {
         **model,
         "entrypoint": shlex.join(["python", "-c", APPLICATION]),
         "environment": {"LAILA_NAME": "app", "LAILA_STATE_DIR": ""},
         "secrets": [{"source": "laila_write_credential", "target": "laila_secret"}],
-        "healthcheck": {"disable": True},
+        "healthcheck": {"test": ["CMD", "true"], "interval": "2s"},
     }
 
 

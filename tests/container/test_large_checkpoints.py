@@ -32,7 +32,7 @@ SIZE = 2_000_000_000
 
 @pytest.fixture
 def containers(engine: Any, tmp_path: Path) -> Iterator[list[Any]]:
-    secret = tmp_path / "secret"
+    secret = tmp_path / "secret.txt"
     secret.write_text(SECRET)
     secret.chmod(0o644)
     service = {
@@ -46,7 +46,7 @@ def containers(engine: Any, tmp_path: Path) -> Iterator[list[Any]]:
     override.write_text(yaml.safe_dump({"services": dict.fromkeys(NAMES, service)}))
     project = f"laila-test-{uuid.uuid4().hex[:8]}"
     compose = ["docker", "compose", "-p", project, "-f", str(FILE), "-f", str(override)]
-    environment = os.environ | {"LAILA_SECRET_FILE": str(secret), "LAILA_IMAGE": replicated().image}
+    environment = os.environ | {"LAILA_HOST_SECRETS_DIR": str(tmp_path), "LAILA_IMAGE": replicated().image}
     try:
         subprocess.run([*compose, "up", "--wait", "--no-build"], env=environment, check=True, timeout=300)
         yield [engine.containers.get(f"{project}-{name}-1") for name in NAMES]

@@ -17,6 +17,7 @@ from typing import Any
 import pytest
 
 from laila.finder.campaign.saved_schedules import SavedSchedules
+from laila.lab.drivers.compose.builds import REPOSITORY
 from laila.lab.drivers.docker.images import ImageBuilder
 from laila.selfcheck.images import NODE
 from tests.support import pages
@@ -85,7 +86,8 @@ def user(engine: Any, base_image: str, tmp_path_factory: pytest.TempPathFactory)
         if os.geteuid() == 0:
             subprocess.run(["chown", "-hR", f"{NOBODY}:{NOBODY}", home], check=True, timeout=300)
         yield User(home, tag, base_image, engine)
-    for name in (f"laila-faults:{tag}", f"laila-node:{tag}"):
+    built = [name for image in engine.images.list(name=f"{REPOSITORY}:{tag}-*") for name in image.tags]
+    for name in (*built, f"laila-faults:{tag}", f"laila-node:{tag}"):
         if engine.images.list(name=name):
             engine.images.remove(name, force=True)
 
@@ -113,7 +115,9 @@ def test_the_readmes_test_passes_as_a_campaign(user: User) -> None:
 @pytest.mark.long
 def test_a_new_project_is_green_and_with_the_readmes_line_broken_red(user: User) -> None:
     """Both projects run at once, so two workers of xdist also miss the node's image at the same time."""
-    user.run("laila init green; laila init red", "new")
+    user.run(
+        "laila init green; laila init red; chmod -R o-rwx green/*.*", "new"
+    )  # as in a clone under umask 027
     assert len(list(user.home.glob("new/green/laila-cluster/*.whl"))) == 1, "the CI job installs it"
     good, bad = re.findall(r"change `(.*?)` to `(.*?)`", (user.home / "new/red/README.md").read_text())[0]
     service = user.home / "new/red/tickets.py"
@@ -123,6 +127,7 @@ def test_a_new_project_is_green_and_with_the_readmes_line_broken_red(user: User)
     assert "PASSED green/test_tickets.py" in result.stdout, result.stdout
     assert "FAILED red/test_tickets.py" in result.stdout
     assert re.search(r"ticket \d+ was sold twice", result.stdout)
+    assert len(re.findall("^E ", result.stdout, re.MULTILINE)) <= 8, result.stdout
     built = replace(NODE, name=f"laila-node:{user.tag}")
     assert ImageBuilder(user.engine).is_current(built), "the wheel has the same files as the checkout"
 

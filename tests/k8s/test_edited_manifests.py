@@ -178,6 +178,60 @@ def test_sound_edits_end_ok(tmp_path: Path) -> None:
     assert "replica consistency OK" in output
 
 
+CREDENTIAL = {"secretName": "laila-write-credential"}
+BROKEN_APPLICATIONS = {
+    "image": (
+        {"image": "laila-test-nobody-has-this", "imagePullPolicy": "Never"},
+        CREDENTIAL,
+        "ErrImageNeverPull",
+    ),
+    "address": (
+        {"env": [{"name": "LAILA_NODE", "value": "cluster:7400"}]},
+        CREDENTIAL,
+        "cannot connect to cluster:7400 (LAILA_NODE of deployment/shop)",
+    ),
+    "secret": ({}, {"secretName": "laila-secret"}, "deployment/shop can read the cluster's secret"),
+    "probe": (
+        {"readinessProbe": {"tcpSocket": {"port": 8001}}},
+        CREDENTIAL,
+        "the Deployment shop did not become ready",
+    ),
+}
+
+
+@pytest.mark.thorough(but=["image", "address", "secret"])
+@pytest.mark.parametrize("mistake", BROKEN_APPLICATIONS)
+def test_a_broken_application_fails_the_check(mistake: str, tmp_path: Path) -> None:
+    settings, secret, verdict = BROKEN_APPLICATIONS[mistake]
+    container = {
+        "name": "web",
+        "image": IMAGE,
+        "command": ["python3", "-m", "http.server"],
+        "volumeMounts": [
+            {"name": "credential", "mountPath": "/run/secrets/laila_secret", "subPath": "secret"}
+        ],
+        **settings,
+    }
+    labels = {"app": "shop", "laila.peer": "allowed"}
+    pod = {"containers": [container], "volumes": [{"name": "credential", "secret": secret}]}
+    spec = {"selector": {"matchLabels": labels}, "template": {"metadata": {"labels": labels}, "spec": pod}}
+    shop = {"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": "shop"}, "spec": spec}
+    (tmp_path / "shop.json").write_text(json.dumps(shop))
+    code, output = check(tmp_path, f'{chart(tmp_path)}\nmanifests = "shop.json"', *SHORT)
+    assert code == 1, output
+    assert verdict in output.partition("FAILED: ")[2], output
+
+
+def test_a_job_that_cannot_start_fails_the_check(tmp_path: Path) -> None:
+    container = {"name": "migrate", "image": "laila-test-nobody-has-this", "imagePullPolicy": "Never"}
+    spec = {"template": {"spec": {"restartPolicy": "Never", "containers": [container]}}}
+    job = {"apiVersion": "batch/v1", "kind": "Job", "metadata": {"name": "migrate"}, "spec": spec}
+    (tmp_path / "job.json").write_text(json.dumps(job))
+    code, output = check(tmp_path, f'{chart(tmp_path)}\nmanifests = "job.json"', *SHORT)
+    assert code == 1, output
+    assert re.search("FAILED: .* the Job migrate .* ErrImageNeverPull", output), output
+
+
 @pytest.fixture
 def prepared_volumes(tmp_path: Path) -> Iterator[list[str]]:
     """Three PersistentVolumes in a class of their own, which has the name of the first."""

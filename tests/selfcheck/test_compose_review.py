@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
 import pytest
@@ -36,6 +37,8 @@ def table(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Table:
             "secrets": {name: {"file": str(tmp_path / file)} for name, file in files.items()},
         }
     )
+    for file, content in zip(files.values(), (SECRET, credential(SECRET, Role.WRITE), ""), strict=True):
+        (tmp_path / file).write_text(content)
     monkeypatch.setattr(compose_file, "read", lambda *arguments: table)
     return table
 
@@ -54,10 +57,31 @@ def test_a_secret_that_no_node_accepts(table: Table, tmp_path: Path, content: st
     assert flaw in review().secret_problem
 
 
-def test_only_the_default_secret_may_be_missing(table: Table, tmp_path: Path) -> None:
-    assert review() == FileReview(missing_secret=str(tmp_path / "secret.txt"))
-    table["secrets"]["laila_secret"]["file"] = str(tmp_path / "typo.txt")
-    assert "typo.txt cannot be read" in review().why_unread
+@pytest.mark.parametrize(("file", "service"), [("secret.txt", "node1"), ("write.txt", "app")])
+def test_a_service_must_be_able_to_get_its_secrets(
+    table: Table, tmp_path: Path, file: str, service: str
+) -> None:
+    (tmp_path / file).unlink()
+    assert re.match(
+        f"{service} cannot get the secret .*/{file} does not exist; `laila secret", review().start_problem
+    )
+    (tmp_path / file).mkdir()  # the engine creates the source of a mount
+    assert f"{file} is a directory" in review().start_problem
+
+
+def test_a_secret_from_a_variable_is_judged_by_its_value(
+    table: Table, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    variables = {"WEAK": "changeme", "GOOD": SECRET}
+    monkeypatch.setattr(compose_file, "variable", lambda files, name: variables.get(name))
+
+    def review_with(variable: str) -> FileReview:
+        table["secrets"]["laila_secret"] = {"environment": variable}
+        return review()
+
+    assert review_with("GOOD") == FileReview()
+    assert "too weak" in review_with("WEAK").secret_problem
+    assert "the variable TYPO is not set" in review_with("TYPO").start_problem
 
 
 @pytest.mark.parametrize(
@@ -66,7 +90,6 @@ def test_only_the_default_secret_may_be_missing(table: Table, tmp_path: Path) ->
     ids=["right", "read-only", "stale"],
 )
 def test_the_write_credential(table: Table, tmp_path: Path, secret: str, role: Role, is_right: bool) -> None:
-    (tmp_path / "secret.txt").write_text(SECRET)
     (tmp_path / "write.txt").write_text(credential(secret, role))
     assert (review() == FileReview()) == is_right
 
@@ -105,8 +128,6 @@ def test_an_address_on_a_real_network(
 
 
 def test_a_credential_that_its_service_cannot_read(table: Table, tmp_path: Path) -> None:
-    (tmp_path / "secret.txt").write_text(SECRET)
-    (tmp_path / "write.txt").write_text(credential(SECRET, Role.WRITE))
     (tmp_path / "write.txt").chmod(0o600)
     assert review() == FileReview()  # its user is unknown
     table["services"]["app"]["user"] = "54321:54321"

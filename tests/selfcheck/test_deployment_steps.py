@@ -5,22 +5,27 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
+import laila
 from laila.errors import BadConfig
-from laila.lab.drivers.deployment import Storage
+from laila.lab.drivers.deployment import Application, Entrance, Storage
 from laila.lab.run.plan import Plan, plan_check
 from laila.lab.run.trial_steps import client_kinds
 from laila.lab.topology import ComposeSpec, NodeSpec, Topology
 from laila.selfcheck import steps
+from laila.selfcheck.entrances import entrances_of
 from laila.selfcheck.inventory import FileReview, Inventory, PoolInventory, ReplicaInventory, Surroundings
 from laila.selfcheck.nodes import inventories, laila_system
 from laila.selfcheck.services import is_node, node_services, node_workloads
 from laila.selfcheck.stand_ins import STAND_INS
 from laila.selfcheck.system import offered_workloads
 from laila.selfcheck.topologies import deployment
+from laila.system.authorities import credential
+from laila.system.keyring import Role
 from laila.testing import Lab
 
 BARE = Inventory("", {"peers": 7400, "status": 7480}, 6.0, (), (), {}, {})
@@ -63,13 +68,13 @@ def test_a_deployment_keeps_its_members_and_its_disks() -> None:
     _, plan = plan_check(replace(topology, source=ComposeSpec(attach="shop")))
     assert [step.key for step in plan.steps] == ["store", "lists", "memory"]
     _, plan = plan_check(topology)
-    assert [step.key for step in plan.steps] == ["store", "lists", "memory", "write-kept"]
+    assert [step.key for step in plan.steps] == ["store", "starts", "lists", "memory", "write-kept"]
 
 
 def test_only_what_access_rules_deny_is_left_out() -> None:
     pools = {"durable": PoolInventory("sqlite"), "scratch": PoolInventory("memory")}
     _, plan = plan_check(surveyed(pools=pools, denied=("durable",)))
-    assert [step.key for step in plan.steps] == ["usable", "lists", "memory"]
+    assert [step.key for step in plan.steps] == ["usable", "starts", "lists", "memory"]
     assert plan.promises[0].statement.endswith("not checked: durable, because of access rules")
 
 
@@ -154,7 +159,7 @@ def test_a_server_gets_workloads_unless_it_is_spared() -> None:
     _, plan = plan_check(surveyed(Surroundings(spared_pools=("cluster",)), pools=IN_SERVER))
     assert (plan.workloads, [step.key for step in plan.steps]) == (
         ("peering",),
-        ["servers", "lists", "memory"],
+        ["servers", "starts", "lists", "memory"],
     )
 
 
@@ -165,6 +170,58 @@ def test_a_fault_that_destroys_volumes_leaves_out_the_nodes_own_pools(fault: str
     topology, plan = plan_check(surveyed(pools={"durable": PoolInventory("sqlite")}), Plan(faults=fault))
     assert ("sessions" in client_kinds(topology, plan.for_trial(topology, {}))) == is_kept
     assert ("judge-sessions" in plan.promises[0].steps) == is_kept
+
+
+@pytest.mark.parametrize(
+    ("environment", "mount_point", "addresses", "problem"),
+    [
+        (
+            {"LAILA_NODE": "laila:7400", "LOCKS": "laila://a:7400,laila:7400"},
+            "/run/secrets",
+            ["laila:7400", "a:7400"],
+            "",
+        ),
+        ({"LAILA_NODE": "laila:7400", "LAILA_SECRET_FILE": "/key"}, "/key", ["laila:7400"], ""),
+        ({"LAILA_NODE": "laila:7400"}, "/var/lib/postgresql", ["offered:7400"], ""),
+        ({"LAILA_NODE": "laila"}, "/run/secrets", [], "LAILA_NODE of the shop is wrong: 'laila' has no port"),
+        ({"LOCKS": "laila://a:7400/clustr"}, "/run/secrets", [], "the nodes have no pool or store clustr"),
+    ],
+    ids=["several", "own path", "no credential", "no port", "no such pool"],
+)
+def test_the_client_dials_the_addresses_that_an_application_is_given(
+    environment: dict[str, str], mount_point: str, addresses: list[str], problem: str
+) -> None:
+    driver: Any = SimpleNamespace(
+        entrance_of=lambda application, ports: Entrance("its networks"),
+        entrances=lambda ports: [Entrance("the nodes' network", {"offered:7400": "a"})],
+    )
+    shop = Application("the shop", "shop", environment=environment, mount_points=(mount_point,))
+    (entrance,) = entrances_of(driver, [shop], {"a": replace(BARE, pools=cluster())})
+    assert list(entrance.addresses) == addresses
+    assert problem in entrance.problem
+    assert bool(entrance.problem) == bool(problem)
+
+
+def test_a_credential_is_replaced_under_any_name() -> None:
+    real = laila.new_secret()
+    new = laila.new_secret()
+    secrets = {
+        "laila_secret": real,
+        "alias": real,
+        "/srv/reader.txt": credential(real, Role.READ),
+        "smtp": "x",
+        "/": "",
+    }
+    assert laila_system(surveyed()).compose_secrets(secrets, lambda name: new) == {
+        "laila_secret": new,
+        "alias": new,
+        "/srv/reader.txt": credential(new, Role.READ),
+    }
+    missing = {"laila_secret": "", "laila_write_credential": "", "smtp": ""}
+    assert laila_system(surveyed()).compose_secrets(missing, lambda name: new) == {
+        "laila_secret": new,
+        "laila_write_credential": credential(new, Role.WRITE),
+    }
 
 
 def workload(name: str, peers: str = "", **container: Any) -> dict[str, Any]:
@@ -197,7 +254,7 @@ def test_volumes_correspond_by_their_paths_or_else_by_their_order() -> None:
 
 def test_a_verdict_claims_only_what_was_tested() -> None:
     _, plan = plan_check(surveyed(volumes=("/a", "/b"), replicas=REPLICA), Plan(("lock", "register")))
-    assert [step.key for step in plan.steps] == ["mounts", "store"]
+    assert [step.key for step in plan.steps] == ["mounts", "store", "starts"]
     assert plan.promises[1].statement.endswith("; no workload ran on /b")
     assert plan.promises[2].statement == "reads return the newest write"
 

@@ -13,6 +13,8 @@ import pytest
 import laila
 import laila.locks
 from laila.errors import BadConfig
+from laila.lab.drivers.compose import file as compose_file
+from laila.lab.drivers.compose.builds import own_tag
 from laila.lab.drivers.docker.engine import connect
 from laila.lab.run import defects
 from laila.lab.run.lab import LabController
@@ -146,7 +148,7 @@ def test_a_test_reaches_its_service_and_the_cluster(file, tmp_path, monkeypatch)
             assert f"{message}. This looks like a mistake" in lab.run(partial(WrongAddress, address)).error
 
 
-def test_the_image_of_an_application_is_built_for_each_lab(file, tmp_path):
+def test_the_image_of_an_application_is_built_for_each_lab_under_a_tag_of_its_own(file, tmp_path):
     image = f"laila-test-shop:{uuid.uuid4().hex[:8]}"
     (file.parent / "Dockerfile").write_text(f"FROM scratch\nLABEL version={image}\n")
     file.write_text(
@@ -154,14 +156,17 @@ def test_the_image_of_an_application_is_built_for_each_lab(file, tmp_path):
     )
     with closing(connect()) as engine:
         engine.api.import_image_from_data(bytes(tarfile.RECORDSIZE), *image.split(":"))
-        stale = engine.images.get(image)
+        deployed = engine.images.get(image)
+        built = own_tag(compose_file.read([str(file)])["services"]["shop"])
         try:
             with LabController(topologies.load(str(file)), RunOptions(directory=tmp_path)) as lab:
                 try:
                     lab.driver.prepare()
+                    used = engine.containers.get(f"laila-{lab.run_id}-shop-1").image
                 finally:
                     lab.driver.remove()
-            assert engine.images.get(image).labels.get("version") == image
+            assert (used.tags, used.labels.get("version")) == ([built], image)
+            assert engine.images.get(image) == deployed
         finally:
-            for identity in {stale.id, engine.images.get(image).id}:
-                engine.images.remove(identity, force=True)
+            for tag in (image, built):
+                engine.images.remove(tag, force=True)

@@ -53,6 +53,10 @@ def _notes(directory: Path, created: list[str]) -> Iterator[str]:
     if project.ADDED_COMPOSE_FILE in created:
         yield "A test with the marker lab('lab.toml') has your services as nodes, beside laila's."
         yield f"The comment in {project.ADDED_COMPOSE_FILE} says how to connect them to the cluster."
+        yield (
+            f"A service that mounts this folder (.:/app) can read {project.SECRET}, and fails the check; "
+            f"hide it with `tmpfs: [/app/{project.CLUSTER}]`."
+        )
     ignored = directory / ".dockerignore"
     if ignored.is_file() and project.SECRET_FILES.encode() not in ignored.read_bytes():
         yield f"Add {project.SECRET_FILES} to .dockerignore, or `COPY . .` puts the secret into your image."

@@ -32,6 +32,7 @@ IGNORE_FILE = f"{CLUSTER}/.gitignore"
 
 _TEMPLATES = Path(__file__).with_name("templates")
 _IMAGE = f"laila-node:{TAG}"
+_DOCKERFILE = "tickets.Dockerfile"
 _COMPOSE_NAMES = ("compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml")
 """The files that compose finds by itself, in its order."""
 _OVERRIDE_NAMES = [
@@ -42,6 +43,7 @@ _NODES_HEADER = """\
 # laila's three nodes, each with a replica of the pool `cluster` on a volume of its own.
 #
 # The tests build their image, and so does `laila lab image node`. Set LAILA_IMAGE to use another one.
+# To keep the secret and the credentials outside the project, move them, and set LAILA_HOST_SECRETS_DIR.
 # The containers read the secret and the credentials as another user, so the mode of this folder protects those.
 # The network `peers` is internal: the nodes publish no port on the host, and can reach only the containers on it.
 """
@@ -125,7 +127,7 @@ def _compose_files(directory: Path, common: Mapping[str, str]) -> dict[str, str]
         "HEADER": "# Your services, beside laila's nodes.",
         "COMPOSE": "docker compose",
         "COMPOSE_FILES": '["compose.yaml"]',
-        "SERVICE_FILES": "`compose.yaml`",
+        "SERVICE_FILES": f"`compose.yaml`, `{_DOCKERFILE}`",
         "SETUP_STEPS": "",
     }
     ours = _render("compose/compose.yaml", values)
@@ -133,6 +135,7 @@ def _compose_files(directory: Path, common: Mapping[str, str]) -> dict[str, str]
         return _files_beside(directory, own, values)
     return {
         "compose.yaml": ours,
+        _DOCKERFILE: _render(f"compose/{_DOCKERFILE}", values),
         f"{CLUSTER}/compose.yaml": _nodes_compose_file(),
         **_described(COMPOSE, values),
     }
@@ -157,7 +160,7 @@ def _files_beside(directory: Path, own: Sequence[str], common: Mapping[str, str]
         "COMPOSE": "docker compose" + "".join(f" -f {name}" for name in all_files),
         "COMPOSE_FILES": json.dumps(all_files),
         "EXAMPLE_FILE": EXAMPLE_COMPOSE_FILE,
-        "SERVICE_FILES": f"`{EXAMPLE_COMPOSE_FILE}`",
+        "SERVICE_FILES": f"`{EXAMPLE_COMPOSE_FILE}`, `{_DOCKERFILE}`",
         "ADDED_ROW": f"| `{ADDED_COMPOSE_FILE}` | adds laila to your compose files, and connects your services |",
         "TOPOLOGY": EXAMPLE_COMPOSE_FILE,
         "TOPOLOGY_COMMENT": 'with "lab.toml", your own services are nodes too',
@@ -165,6 +168,7 @@ def _files_beside(directory: Path, own: Sequence[str], common: Mapping[str, str]
     texts = {
         ADDED_COMPOSE_FILE: _render("compose/added.yaml", values),
         EXAMPLE_COMPOSE_FILE: _render("compose/compose.yaml", values),
+        _DOCKERFILE: _render(f"compose/{_DOCKERFILE}", values),
         f"{CLUSTER}/compose.yaml": _nodes_compose_file(),
         **_described(COMPOSE, values),
     }
@@ -210,6 +214,7 @@ def _nodes_compose_file() -> str:
     for key in ("build", "app"):
         text = re.sub(rf"^  {key}:.*\n(    .*\n)+", "", text, flags=re.MULTILINE)
     text = text.replace("networks: [peers]", "networks: {peers: {aliases: [laila]}} # one name for all nodes")
+    text = re.sub(r"^  default:.*\n", "", text, flags=re.MULTILINE)  # the user's files may define it
     return text.replace("laila-node:dev", _IMAGE)
 
 

@@ -85,6 +85,23 @@ class Entrance:
 
 
 @dataclass(frozen=True, slots=True)
+class Application:
+    """A service, or a container of a workload, that is not one of the system's nodes."""
+
+    title: str
+    """As in `the service shop`."""
+    key: str
+    """What the driver needs to find it."""
+    image: str = ""
+    entrypoint: tuple[str, ...] = ()
+    command: tuple[str, ...] = ()
+    environment: Mapping[str, str] = field(default_factory=dict)
+    mount_points: tuple[str, ...] = ()
+    secrets: tuple[str, ...] = ()
+    """The names of the secrets that it mounts."""
+
+
+@dataclass(frozen=True, slots=True)
 class NodeLimits:
     """The limits that a deployment sets for a node. 0 means that the lab has not raised this one."""
 
@@ -106,6 +123,22 @@ class Deployment(Capability):
     @abc.abstractmethod
     def entrances(self, ports: Mapping[str, int]) -> Sequence[Entrance]:
         """Return the ways in which applications reach the nodes, given the port of each node."""
+
+    @abc.abstractmethod
+    def start_failure(self) -> str:
+        """Wait until all services or workloads of a copy are up. Returns why the real ones would not be, or else ""."""
+
+    @abc.abstractmethod
+    def applications(self) -> Sequence[Application]:
+        """Return what a copy runs beside the nodes. Of a deployment that the lab has attached to, nothing."""
+
+    @abc.abstractmethod
+    def entrance_of(self, application: Application, ports: Mapping[str, int]) -> Entrance:
+        """Return the place from which an application dials. The system knows the addresses."""
+
+    @abc.abstractmethod
+    def access(self, application: Application, node: str, path: str) -> str:
+        """Say how an application can read what a node really has at this path, and what to do; empty if it cannot."""
 
     @abc.abstractmethod
     def open_application(self, entrance: Entrance, argv: Sequence[str]) -> LineChannel:

@@ -85,8 +85,14 @@ class System:
         """Return the images that the lab builds when a node needs one that is missing or out of date."""
         return ()
 
-    def compose_secrets(self, names: Collection[str], token: Callable[[str], str]) -> Mapping[str, str]:
-        """Return new contents for some of a compose project's secrets. `token` returns a random token by its name."""
+    def compose_secrets(self, secrets: Mapping[str, str], token: Callable[[str], str]) -> Mapping[str, str]:
+        """Return new contents for some of a compose project's secrets.
+
+        Args:
+            secrets: The first line of each secret by its name, and of each mounted file by its path. It is empty if the
+                lab cannot read it.
+            token: Returns a random token by its name.
+        """
         return {}
 
     def is_known(self, topology: Topology) -> bool:

@@ -8,7 +8,7 @@ with those of the source among them.
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, ClassVar, Protocol
 
@@ -74,7 +74,9 @@ class Configurator(Protocol):
 
     def image_recipes(self) -> Iterable[ImageRecipe]: ...
 
-    def compose_secrets(self, names: Collection[str], token: Callable[[str], str]) -> Mapping[str, str]: ...
+    def compose_secrets(
+        self, secrets: Mapping[str, str], token: Callable[[str], str]
+    ) -> Mapping[str, str]: ...
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,6 +94,8 @@ class Preparation:
     """Whether a compose project keeps its fixed host ports, and gets its own of everything that it could write to."""
     spares_data: bool = False
     """Whether a compose project must not write to storage that outlives it, because that may hold real data."""
+    judges_start: bool = False
+    """Whether a step may ask how the services of a compose project have come up."""
     allows_stand_ins: bool = False
     """Whether such a project gets empty directories for that storage, and networks of its own. The system then says
     what that leaves unchecked.

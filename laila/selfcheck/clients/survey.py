@@ -30,6 +30,7 @@ def take_inventory(salt: str) -> Inventory:
     message = f"laila lab inventory\0{salt}".encode()
     return Inventory(
         name=config.name,
+        secret_file=str(config.secret_file.absolute()),
         listens_on_loopback=config.listen.host in ("127.0.0.1", "::1", "localhost"),
         denied=_denied(config),
         warnings=tuple(node_config.misspelled_variables(os.environ)),

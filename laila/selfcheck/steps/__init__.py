@@ -101,6 +101,22 @@ APPLICATION = _step(
     "and the network's rules. The lab's other clients run inside the nodes' containers, and pass none of that.",
     vital=True,
 )
+STARTS = _step(
+    "starts",
+    "the whole deployment starts",
+    applications.deployment_starts,
+    "`docker compose up --wait`, or the rollout, would fail with these files: every service must come up, and the "
+    "real ones must be able to get their secrets, volumes and networks.",
+    vital=True,
+)
+PRIVATE = _step(
+    "private",
+    "only the nodes have the secret",
+    applications.secret_is_private,
+    "Whoever has the cluster's secret can act as a node, and sign in the cluster's name. An application needs only "
+    "a credential.",
+    vital=True,
+)
 VISIBLE = _step(
     "visible",
     "every node reads what it wrote",

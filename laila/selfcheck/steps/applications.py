@@ -1,7 +1,8 @@
-"""Steps that go the way of an application: from a pod or container of its own, with the write credential.
+"""Steps on a deployment's applications: they come up, lack the secret, and can reach the nodes.
 
-The lab's other clients run inside the nodes' containers, and dial loopback with the secret. They would work even if no
-application could get in.
+To see the last, a client goes their way: from a pod or container of its own, with the write credential. The lab's other
+clients run inside the nodes' containers, and dial loopback with the secret. They would work even if no application
+could get in.
 """
 
 from __future__ import annotations
@@ -20,8 +21,29 @@ from laila.system.concurrency import wait_until
 _RETRY_INTERVAL = 0.5
 
 
+def deployment_starts(session: LailaSession) -> str:
+    """The real files can start, and all the services or workloads of their copy are up."""
+    known = surroundings(session.topology)
+    if problem := known.files.start_problem or session.driver.require(Deployment).start_failure():
+        session.fail(problem)
+    titles = dict.fromkeys(application.title for application in known.applications)
+    return f"the nodes are up, and so is {', '.join(titles)}" if titles else "the nodes are up"
+
+
+def secret_is_private(session: LailaSession) -> str:
+    """No application can read the file in which a node has the cluster's secret."""
+    deployment = session.driver.require(Deployment)
+    applications = surroundings(session.topology).applications
+    # An earlier step has compared the secrets of all nodes.
+    node, inventory = next(iter(inventories(session.topology).items()))
+    for application in applications:
+        if way := deployment.access(application, node, inventory.secret_file):
+            session.fail(f"{application.title} can read the cluster's secret: it {way}")
+    return f"it does not reach {', '.join(dict.fromkeys(application.title for application in applications))}"
+
+
 def application_connects(session: LailaSession) -> str:
-    """Connect at every address that the deployment offers, and write to a pool of the node that answers."""
+    """Connect at every address that applications are given or offered, and write to a pool of the node that answers."""
     topology = session.topology
     known = surroundings(topology)
     for problem in (known.files.application_problem, *(entrance.problem for entrance in known.entrances)):

@@ -69,11 +69,11 @@ def test_what_one_run_fixes_for_all_goes() -> None:
     service = changed["services"]["web"]
     assert "container_name" not in service
     assert service["ports"] == [{"target": 80, "protocol": "tcp", "host_ip": "127.0.0.1"}]
-    assert changed["networks"] == {
-        "front": {"internal": True, "labels": LABELS},
-        "back": {"driver_opts": {}, "labels": LABELS},
+    assert changed["networks"]["front"] == {"name": "laila-R_front", "internal": True, "labels": LABELS}
+    assert changed["networks"]["back"]["driver_opts"] != BRIDGE
+    assert changed["volumes"] == {
+        key: {"name": f"laila-R_{key}", "labels": LABELS} for key in ("data", "plain")
     }
-    assert changed["volumes"] == {"data": {"labels": LABELS}, "plain": {"labels": LABELS}}
 
 
 def test_what_is_of_others_stays_theirs() -> None:
@@ -123,7 +123,7 @@ def test_labels_are_added_to_those_that_are_there() -> None:
 
 
 def test_an_image_that_compose_builds_keeps_the_name_that_it_has_without_a_lab() -> None:
-    """Else every run would build it anew, and leave it behind."""
+    """`builds` then decides whether the lab uses that image, or builds its own."""
     assert web({"build": {"context": "/src"}})["image"] == "shop-web"
     assert web({"build": {"context": "/src"}, "image": "mine:1"})["image"] == "mine:1"
 

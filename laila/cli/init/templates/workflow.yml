@@ -23,7 +23,8 @@ jobs:
       - run: pip install './@WHEEL@[@EXTRAS@]' pytest
 @SETUP_STEPS@
       - run: pytest test_tickets.py
-      - run: laila lab check @TOPOLOGY@
+      - run: laila init # creates a secret, which Git ignores, and without which the files cannot start
+      - run: laila lab check lab.toml
       - uses: actions/upload-artifact@v4
         if: failure()
         with:

@@ -28,7 +28,7 @@ from docker.types import Mount
 from docker.utils import version_gte
 
 from laila.errors import LabError, StorageError
-from laila.lab.drivers.compose.file import Table, is_bind, is_kernel_path
+from laila.lab.drivers.compose.file import Table, creates_source, is_bind, is_kernel_path
 from laila.system.files.mounts import mount_of
 
 MAX_COPIED = 1 << 30
@@ -78,7 +78,9 @@ class BindSources:
             path = Path(holder[key]).resolve()
             if shared := self._on_engines_machine(path):
                 holder[key] = shared
-            elif _can_be_copied(path) or (not path.exists() and self._is_jobs_own(path, project_directory)):
+            elif _can_be_copied(path) or (
+                _is_created(holder, path) and self._is_jobs_own(path, project_directory)
+            ):
                 local.append((holder, key, path))
         if not local:
             return
@@ -97,9 +99,7 @@ class BindSources:
         """
         binds = [mount for mount, key in sources(table) if key == "source" and mount[key] not in but]
         mounts = [(mount, Path(mount["source"]).resolve()) for mount in binds]
-        mounts = [
-            (mount, path) for mount, path in mounts if not os.path.lexists(path) or _can_be_copied(path)
-        ]
+        mounts = [(mount, path) for mount, path in mounts if _is_created(mount, path) or _can_be_copied(path)]
         written = {path for mount, path in mounts if not mount.get("read_only")}
         roots = sorted(
             path for path in written if not any(_is_part(path, other) for other in written - {path})
@@ -256,6 +256,11 @@ def _redirect(mounts: Iterable[tuple[Table, str, Path]], root: str) -> None:
         holder[key] = f"{root}{path}"
         # Under its own directory, the engine chooses the propagation.
         (holder.get("bind") or {}).pop("propagation", None)
+
+
+def _is_created(mount: Table, path: Path) -> bool:
+    """Whether a source is missing, and compose would create it. The engine refuses the other missing ones."""
+    return not os.path.lexists(path) and creates_source(mount)
 
 
 def _can_be_copied(path: Path) -> bool:

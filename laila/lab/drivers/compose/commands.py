@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import json
-import threading
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
 from laila.lab.drivers.capabilities import Capability
+from laila.lab.drivers.compose import events
 from laila.lab.drivers.compose import file as compose_file
 from laila.lab.drivers.compose.file import ONE_OFF_LABEL, PROJECT_LABEL, SERVICE_LABEL
 from laila.lab.drivers.compose.project import ComposeProject
@@ -79,37 +78,27 @@ class CommandAccess(Capability):
     def _theirs(self) -> list[str]:
         api = self._engine.client.api
         containers = [one for one in api.containers(all=True) if self._is_theirs(one["Labels"] or {})]
-        volumes = api.volumes({"label": f"{PROJECT_LABEL}={self._project.original_name}"})["Volumes"]
+        volumes = api.volumes({"label": f"{PROJECT_LABEL}={self._project.original['name']}"})["Volumes"]
         names = {name.lstrip("/") for container in containers for name in container["Names"]}
         return sorted(names | {volume["Name"] for volume in volumes or ()})
 
     def _is_theirs(self, labels: Mapping[str, str]) -> bool:
         project = self._project
         return RUN_LABEL not in labels and (
-            labels.get(PROJECT_LABEL) in (project.original_name, project.name)
+            labels.get(PROJECT_LABEL) in (project.original["name"], project.name)
             or labels.get(_DIRECTORY_LABEL) == compose_file.directory(project.files)
         )
 
     @contextmanager
     def guarding(self, alarm: Callable[[str], None]) -> Iterator[None]:
         """Call `alarm` with the reason if a container of the user's own project is created or entered."""
-        filters = {"type": "container", "label": PROJECT_LABEL}
-        events = self._engine.request(
-            "report its events", lambda: self._engine.client.api.events(filters=filters)
-        )
 
-        def watch() -> None:
-            with suppress(self._engine.errors.DockerException, OSError, ValueError):  # the stream was closed
-                for line in (line for chunk in events for line in chunk.splitlines()):
-                    if reason := self._trespass(json.loads(line)):
-                        alarm(reason)
+        def on_event(event: Mapping[str, Any]) -> None:
+            if reason := self._trespass(event):
+                alarm(reason)
 
-        threading.Thread(target=watch, name="laila-guard", daemon=True).start()
-        try:
+        with events.following(self._engine, {"type": "container", "label": PROJECT_LABEL}, on_event):
             yield
-        finally:
-            with suppress(self._engine.errors.DockerException, OSError):
-                events.close()
 
     def _trespass(self, event: Mapping[str, Any]) -> str:
         action, _, program = str(event.get("Action")).partition(": ")

@@ -12,14 +12,16 @@ from typing import Any
 from laila.errors import LabError
 from laila.lab.drivers.base import NodeState, unsupported_reason
 from laila.lab.drivers.capabilities import ResourceLimits
-from laila.lab.drivers.compose import storage
-from laila.lab.drivers.compose.file import PROJECT_LABEL, one_shot_dependencies
-from laila.lab.drivers.compose.lifecycle import COMPLETION_TIMEOUT
+from laila.lab.drivers.compose import exposure, rejections, storage
+from laila.lab.drivers.compose.file import PROJECT_LABEL, REPLICA_OF, one_shot_dependencies
+from laila.lab.drivers.compose.lifecycle import COMPLETION_TIMEOUT, OwnedServices
 from laila.lab.drivers.compose.project import ComposeProject
-from laila.lab.drivers.compose.services import service_of
+from laila.lab.drivers.compose.services import environment_of, service_of
+from laila.lab.drivers.compose.source import ContainerSource
 from laila.lab.drivers.deployment import (
     CLIENT_MEMORY,
     TIGHT_MEMORY,
+    Application,
     Deployment,
     Entrance,
     NodeLimits,
@@ -27,6 +29,7 @@ from laila.lab.drivers.deployment import (
     address_at,
 )
 from laila.lab.drivers.docker import containers
+from laila.lab.drivers.docker.engine import NO_OWN_NETWORK
 from laila.lab.drivers.docker.nodes import NodeContainers
 from laila.lab.drivers.docker.run_engine import LAB_MOUNTS
 from laila.system.concurrency import wait_until
@@ -46,7 +49,8 @@ _FIRST_CHECK_TIMEOUT = 35.0
 class ComposeDeployment(Deployment):
     """The containers of the compose driver. Those that the lab has attached to keep their limits."""
 
-    def __init__(self, project: ComposeProject, nodes: NodeContainers) -> None:
+    def __init__(self, project: ComposeProject, nodes: NodeContainers, source: ContainerSource) -> None:
+        self._source = source
         self._project = project
         self._nodes = nodes
         self._driver = nodes.driver
@@ -65,29 +69,94 @@ class ComposeDeployment(Deployment):
         while remaining:
             network = max(networks[remaining[0]], key=lambda one: sum(one in networks[n] for n in remaining))
             reached = [name for name in remaining if network in networks[name]]
-            origin = f"a container on the network {network.removeprefix(f'{self._project.name}_')}"
             addresses = {address_at(self._driver, name, ports[name]): name for name in reached}
-            entrances.append(Entrance(origin, addresses, {"network": network, "node": reached[0]}))
+            origin = f"a container on the network {network.removeprefix(f'{self._project.name}_')}"
+            entrances.append(Entrance(origin, addresses, {"network": network}))
             remaining = [name for name in remaining if name not in reached]
         return entrances
 
+    def start_failure(self) -> str:
+        assert isinstance(self._source, OwnedServices)
+        reasons = rejections.on_engine(
+            self._project.original, self._engine, self._first_node().attrs["Image"]
+        )
+        reason = self._engine.request("try the real settings", lambda: next(reasons, ""))
+        return reason or self._source.start_failure()
+
+    def applications(self) -> Sequence[Application]:
+        topology = self._driver.topology
+        nodes = {service_of(topology, name) for name in topology.system_names}
+        applications = []
+        for name, service in self._project.original["services"].items():
+            if name not in nodes and REPLICA_OF not in service and (container := self._project.find(name)):
+                applications.append(
+                    Application(
+                        f"the service {name}",
+                        name,
+                        service.get("image", ""),
+                        tuple(service.get("entrypoint") or ()),
+                        tuple(service.get("command") or ()),
+                        environment_of(container),
+                        tuple(map(str, exposure.mount_points(self._project.original, name))),
+                        tuple(reference["source"] for reference in service.get("secrets") or ()),
+                    )
+                )
+        return applications
+
+    def entrance_of(self, application: Application, ports: Mapping[str, int]) -> Entrance:
+        return Entrance(
+            f"a container on the networks of {application.key}", place={"service": application.key}
+        )
+
+    def access(self, application: Application, node: str, path: str) -> str:
+        table = self._project.original
+        if (secret := exposure.source_of(table, service_of(self._driver.topology, node), path)) is None:
+            return ""
+        container = self._project.container(application.key)
+        is_node_image = container.attrs["Image"] == self._nodes.get(node).attrs["Image"]
+        files = list if is_node_image else container.export
+        for source, content in exposure.with_content(secret, self._project.files):
+            search = partial(exposure.access, table, application.key, source, content, files)
+            if way := self._engine.request(f"read the files of {application.key}", search):
+                return way
+        return ""
+
+    def _first_node(self) -> Any:
+        return self._nodes.get(self._driver.topology.system_names[0])
+
     def open_application(self, entrance: Entrance, argv: Sequence[str]) -> LineChannel:
         client = self._engine.client
-        model = self._nodes.get(entrance.place["node"])
+        if service := entrance.place.get("service"):
+            model = self._project.container(service)
+            networks = model.attrs["NetworkSettings"]["Networks"]
+        else:
+            model = self._first_node()
+            networks = {entrance.place["network"]: {}}
+        settings = model.attrs["HostConfig"]
+        mode = settings["NetworkMode"]
+        is_attached = not service or not mode.startswith(NO_OWN_NETWORK)
 
         def start() -> containers.ContainerProgram:
-            container = client.containers.run(
-                model.attrs["Image"],
+            container = client.containers.create(
+                self._first_node().attrs["Image"],
                 entrypoint=["sleep", "infinity"],
                 name=self._engine.name(f"application-{secrets.token_hex(3)}"),
                 labels=self._engine.labels(),
-                network=entrance.place["network"],
-                extra_hosts=model.attrs["HostConfig"].get("ExtraHosts") or None,
+                network_mode=next(iter(networks)) if is_attached else mode,
+                extra_hosts=settings.get("ExtraHosts") or None,
+                dns=settings.get("Dns") or None,
+                dns_search=settings.get("DnsSearch") or None,
                 healthcheck={"test": ["NONE"]},
                 cap_drop=["ALL"],
                 security_opt=["no-new-privileges"],
-                detach=True,
             )
+            if is_attached:
+                # The SDK takes the links of a network only when it connects a container.
+                client.api.disconnect_container_from_network(container.id, next(iter(networks)))
+                for network, endpoint in networks.items():
+                    links = [tuple(link.split(":", 1)) for link in endpoint.get("Links") or ()]
+                    client.api.connect_container_to_network(container.id, network, links=links or None)
+            container.start()
             return containers.ContainerProgram(client.api, container.id, argv)
 
         return LineChannel(self._engine.request(f"start {entrance.origin}", start))
@@ -154,6 +223,22 @@ class ComposeDeployment(Deployment):
         with suppress(LabError):  # the node has exited, or the engine cannot change limits
             self._engine.request(f"raise the limits of {name}", update)
         return own
+
+    def hints(self, name: str) -> list[str]:
+        topology = self._driver.topology
+        if not self._project.original["services"]:  # another process has created the project
+            return []
+        states = {
+            node.name: exposure.source_of(self._project.original, service_of(topology, node.name), node.state)
+            for node in map(topology.node, topology.system_names)
+            if node.state
+        }
+        sharing = [other for other, source in states.items() if source and source == states.get(name)]
+        if len(sharing) < 2:
+            return []
+        return [
+            f"{' and '.join(sharing)} keep their state in the same volume or directory; give each its own"
+        ]
 
     def _let_run_alone(self, name: str) -> None:
         """Wait until a node has exited, or has been through a health check, which needs memory too."""

@@ -84,7 +84,7 @@ class ComposeDriver(Driver):
         self._capabilities[Clients] = ProgramClients(
             self, self._local_clients, ContainerClientLauncher(self._nodes)
         )
-        self._capabilities[Deployment] = ComposeDeployment(self._project, self._nodes)
+        self._capabilities[Deployment] = ComposeDeployment(self._project, self._nodes, self._source)
         if isinstance(self._source, attached.AttachedContainers):
             for capability in (Disks, StateDisks, DiskThrottling):
                 self._capabilities[capability] = attached.NO_DISKS
@@ -114,6 +114,7 @@ class ComposeDriver(Driver):
         return self._source.describe()
 
     def close(self) -> None:
+        self._source.close()
         self._engine.client.close()
 
     # -- nodes

@@ -1,8 +1,9 @@
 """Reads compose files through compose itself, and adapts them to one run.
 
 `docker compose config` resolves multiple files, variables, profiles, `include` and `extends` into one table. `adapt`
-removes fixed names and host ports, which could collide with other runs or programs, and adds the run's labels. The lab
-applies a node's restart policy instead of the engine, because a node that was killed on purpose must stay down.
+replaces fixed names and host ports, which could collide with other runs or programs, and adds the run's labels. Names
+that are equal stay equal, and `rejections` judges what no new name can preserve. The lab applies a node's restart
+policy instead of the engine, because a node that was killed on purpose must stay down.
 The module `ports` decides when host ports must stay. The table is written as JSON, which compose also accepts.
 Its strings are literal: only in the text that compose prints and reads is a dollar sign doubled.
 """
@@ -10,10 +11,12 @@ Its strings are literal: only in the text that compose prints and reads is a dol
 from __future__ import annotations
 
 import copy
+import hashlib
 import json
 import os
 import re
 import shutil
+import tempfile
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -53,8 +56,13 @@ PROFILES = "x-laila-profiles"
 ON_DEMAND = "laila-on-demand"
 """The profile of the services that only a command starts."""
 
+ENGINE_NAME = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9_.-]+")
+"""The names that the engine accepts for a container or a local volume."""
+
 _DEFAULT_NAMES = [f"{stem}.{end}" for stem in ("compose", "docker-compose") for end in ("yml", "yaml")]
 """The names of files that compose finds by itself, in the order in which it looks for their overrides."""
+_BRIDGE_NAME = "com.docker.network.bridge.name"
+_MAX_INTERFACE_NAME = 15
 _KERNEL = ("/proc", "/sys", "/dev")
 _SHARED_MEMORY = Path("/dev/shm")  # noqa: S108  it holds ordinary files
 
@@ -65,11 +73,14 @@ def unavailable_reason() -> str:
     """Say why compose cannot be used here, and what to install; empty if it can."""
     if shutil.which("docker") is None:
         return f"the program `docker` was not found: {INSTALL_HINT}, and the `docker` command"
-    result = supervisor.run_program(["docker", "compose", "version", "--short"], READ_TIMEOUT)
-    version = result.stdout.strip().removeprefix("v")
-    if result.returncode or not version:
+    if not (version := _version()):
         return f"`docker` has no compose plugin: {INSTALL_HINT}"
     return f"compose {version} is too old: {INSTALL_HINT}" if version.startswith(("0.", "1.")) else ""
+
+
+def _version() -> str:
+    result = supervisor.run_program(["docker", "compose", "version", "--short"], READ_TIMEOUT)
+    return "" if result.returncode else result.stdout.strip().removeprefix("v")
 
 
 def run(
@@ -144,6 +155,19 @@ def read(
     return table
 
 
+def variable(files: Sequence[str], name: str) -> str | None:
+    """Return the value that a variable has for these files, also from `.env`; None if it is not set."""
+    with tempfile.NamedTemporaryFile("w", suffix=".json") as probe:
+        json.dump({"name": "probe", "services": {"probe": {"image": "probe", "environment": [name]}}}, probe)
+        probe.flush()
+        arguments = ["--project-directory", directory(files), "-f", probe.name, "config", "--format", "json"]
+        text, error = run(arguments, READ_TIMEOUT, None)
+    if error:
+        raise BadConfig(f"compose cannot read the variable {name}: {error}")
+    value: str | None = json.loads(text.replace(b"$$", b"$"))["services"]["probe"]["environment"].get(name)
+    return value
+
+
 def write(path: Path, table: Table) -> None:
     """Save a table as a compose file, in which compose finds no variables to substitute."""
     supervisor.write_whole(path, json.dumps(_replace_in_values(table, "$", "$$"), indent=1))
@@ -183,7 +207,7 @@ def add_on_demand(table: Table, everything: Table, test_service: str) -> None:
 def normalized(table: Table, *, keep_profiles: bool = False) -> Table:
     """Return a copy of compose's table with one container per service, and with dependencies on active services only.
 
-    Every service has `environment` and `volumes`, and no `profiles`. Raises BadConfig.
+    Every service has `environment` and `volumes`, and no `profiles`. Each volume has one key. Raises BadConfig.
     """
     original = copy.deepcopy(table.get("services") or {})
     project = table.get("name", "compose")
@@ -194,6 +218,7 @@ def normalized(table: Table, *, keep_profiles: bool = False) -> Table:
     }
     services: dict[str, Table] = {}
     replicas = {name: _replicas(name, service) for name, service in original.items()}
+    container_names: dict[str, str] = {}
     for name, service in original.items():
         if (profiles := service.pop("profiles", None)) and keep_profiles:
             service[PROFILES] = profiles
@@ -211,7 +236,16 @@ def normalized(table: Table, *, keep_profiles: bool = False) -> Table:
         for number, replica in enumerate(replicas[name], 1):
             instance = copy.deepcopy(service)
             services[replica] = instance
-            _add_alias(instance, instance.pop("container_name", None) or f"{project}-{name}-{number}")
+            container_name = instance.pop("container_name", None) or f"{project}-{name}-{number}"
+            if not ENGINE_NAME.fullmatch(container_name):
+                raise BadConfig(
+                    f"the engine refuses {container_name!r} as the name of the container of {name}"
+                )
+            if container_names.setdefault(container_name, name) != name:
+                raise BadConfig(
+                    f"{container_names[container_name]} and {name} would both have the container {container_name}"
+                )
+            _add_alias(instance, container_name)
             if number > 1:
                 if replica in original:
                     raise BadConfig(
@@ -220,7 +254,22 @@ def normalized(table: Table, *, keep_profiles: bool = False) -> Table:
                 _add_alias(instance, name)
                 instance.pop("build", None)
                 instance[REPLICA_OF] = name
-    return {**table, "services": services, "volumes": table.get("volumes") or {}}
+    volumes = table.get("volumes") or {}
+    keys = _keys_by_name(volumes)
+    for mount in (mount for service in services.values() for mount in service["volumes"]):
+        if mount["type"] == "volume" and mount.get("source") in keys:
+            mount["source"] = keys[mount["source"]]
+    return {**table, "services": services, "volumes": {key: volumes[key] for key in keys.values()}}
+
+
+def _keys_by_name(resources: Mapping[str, Table | None]) -> dict[str, str]:
+    """Map each key of these volumes or networks to the one that stands for all with its `name`: the most detailed."""
+    by_detail = sorted(resources, key=lambda key: -len(resources[key] or ()))
+    names = {key: (resources[key] or {}).get("name") for key in by_detail}
+    return {
+        key: next(other for other in names if names[other] == names[key]) if names[key] else key
+        for key in resources
+    }
 
 
 def _replicas(name: str, service: Table) -> list[str]:
@@ -341,20 +390,37 @@ def adapt(
             _adapt_node(name, service, nodes)
         if _has_inline_files(adapted, service) or service.keys() & {"pre_start", "post_start"}:
             service[BY_COMPOSE] = True
-        if (service.get("logging") or {}).get("driver", "local") not in ("json-file", "local"):
+        if not keeps_logs(service):
             service["logging"] = {"driver": "json-file"}  # the lab reads logs, and no collector must get them
         _publish(service, publish if name in publishing else 0, keep_ports)
     for kind in ("networks", "volumes"):
-        for name, definition in (adapted.get(kind) or {}).items():
-            if not (definition or {}).get("external"):
-                kept = {key: value for key, value in (definition or {}).items() if key != "name"}
-                kept.get("driver_opts", {}).pop("com.docker.network.bridge.name", None)
-                adapted[kind][name] = {**kept, "labels": {**kept.get("labels", {}), **labels}}
+        own = {
+            key: one or {}
+            for key, one in (adapted.get(kind) or {}).items()
+            if not (one or {}).get("external")
+        }
+        for key, first in _keys_by_name(own).items():
+            # Compose refuses two networks with one name, and so it must here.
+            definition = {**own[key], "name": f"{project}_{first}"}
+            if bridge := definition.get("driver_opts", {}).get(_BRIDGE_NAME):
+                definition["driver_opts"][_BRIDGE_NAME] = _bridge_name(project, bridge)
+            adapted[kind][key] = {**definition, "labels": {**definition.get("labels", {}), **labels}}
     for kind in ("secrets", "configs"):
         for definition in (adapted.get(kind) or {}).values():
             if not definition.get("external"):
                 definition.pop("name", None)
     return adapted
+
+
+def keeps_logs(service: Table) -> bool:
+    """Whether the engine keeps the output of a service, and passes it to no collector."""
+    return (service.get("logging") or {}).get("driver", "local") in ("json-file", "local")
+
+
+def _bridge_name(project: str, name: str) -> str:
+    """Return the name of a network's interface in a run. A name that is too long for the kernel stays so."""
+    digest = hashlib.sha256(f"{project}/{name}".encode()).hexdigest()
+    return f"br-{digest}"[: max(len(name), _MAX_INTERFACE_NAME)]
 
 
 def detach_resources(table: Table) -> None:
@@ -391,9 +457,23 @@ def isolate(table: Table) -> None:
                     f"{name} has `{key}: {text}`, so the run could change a container that is not the lab's; "
                     "make that container a service of the compose file"
                 )
-    for name, network in (table.get("networks") or {}).items():
-        if network and network.get("external"):
-            table["networks"][name] = {}
+    external = {key: one for key, one in (table.get("networks") or {}).items() if one and one.get("external")}
+    for key, first in _keys_by_name(external).items():
+        del table["networks"][key]
+        table["networks"][first] = {}
+        for service in table["services"].values():
+            if key in (networks := service.get("networks") or {}):
+                networks[first] = networks.pop(key)
+
+
+def creates_source(mount: Table) -> bool:
+    """Whether compose creates the source of a bind mount if it is missing."""
+    if (options := mount.get("bind")) is None:
+        return False
+    if "create_host_path" in options:
+        return bool(options["create_host_path"])
+    # Compose 2 omits the option when it is false, and Compose 5 when it is true.
+    return not _version().startswith("2.")
 
 
 def is_kernel_path(path: Path) -> bool:

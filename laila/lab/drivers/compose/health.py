@@ -55,10 +55,14 @@ def condition_met(
     if waited <= max(timeout, health_check_timeout(container)):
         return False
     summary = " and ".join(filter(None, (status, health.get("Status"))))
-    if output := last_lines((health.get("Log") or [{}])[-1].get("Output", "")):
-        summary += f"; its health check said: {output}"
     goal = "finish" if condition == COMPLETED else "be ready"
-    raise LabError(f"waited {waited:.0f} s for {name} to {goal}: it is {summary}{_last_output(container)}")
+    raise LabError(f"waited {waited:.0f} s for {name} to {goal}: it is {summary}{evidence(container)}")
+
+
+def evidence(container: Any) -> str:
+    """Return what a container's health check and the container itself have last said, as the end of a message."""
+    output = last_lines((_health(container).get("Log") or [{}])[-1].get("Output", ""))
+    return (f"; its health check said: {output}" if output else "") + _last_output(container)
 
 
 def _lacks_program(health: dict[str, Any]) -> bool:

@@ -10,16 +10,17 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Collection
-from contextlib import suppress
+from collections.abc import Collection, Mapping
+from contextlib import ExitStack, suppress
+from datetime import datetime, timedelta
 from functools import partial
 from typing import Any
 
 from laila.errors import LabError
 from laila.lab.drivers.base import DOWN, NodeState, require_state
+from laila.lab.drivers.compose import events, health
 from laila.lab.drivers.compose import file as compose_file
-from laila.lab.drivers.compose import health
-from laila.lab.drivers.compose.file import COMPLETED, HEALTHY, STARTED
+from laila.lab.drivers.compose.file import COMPLETED, HEALTHY, PROJECT_LABEL, SERVICE_LABEL, STARTED
 from laila.lab.drivers.compose.health import POLL_INTERVAL, READY_TIMEOUT
 from laila.lab.drivers.compose.nodes import compose_files
 from laila.lab.drivers.compose.project import ComposeProject
@@ -36,6 +37,11 @@ does in the engine, where the longest is a minute.
 STABLE_AFTER = 10.0
 """Seconds after which a restarted node counts as stable, and its backoff is reset."""
 _MAX_CRASHES = 5
+_ONLY_START = ("--detach", "--no-deps", "--no-recreate", "--no-build", "--pull", "never")
+_CRASH_WINDOW = 5.0
+"""Seconds for which a service that the engine has restarted must run, before it counts as up."""
+_FIRST_LOOK = timedelta(seconds=0.5)
+"""The time from the start of the last service until `docker compose up --wait` first looks at them."""
 
 
 class OwnedServices(ContainerSource):
@@ -63,12 +69,18 @@ class OwnedServices(ContainerSource):
         """Why the first start has failed. That ends the waits for the other nodes."""
         self._were_ready: set[str] = set()
         self._restart_locks = {name: threading.Lock() for name in topology.names}
+        self._turned_unhealthy: set[str] = set()
+        """The services whose health checks have given up since the start, even if they have passed later."""
+        self._health_events = ExitStack()
 
     # -- the project
 
     def prepare(self) -> None:
         """Create the project, and start the services that are not nodes and have nothing to wait for."""
         self._project.create()
+        if self._topology.preparation.judges_start:
+            filters = {"event": "health_status", "label": f"{PROJECT_LABEL}={self._project.name}"}
+            self._health_events.enter_context(events.following(self._engine, filters, self._note_health))
         extra = {service_of(self._topology, node.name) for node in self._topology.extra_nodes}
         services = compose_file.in_order(self._project.services)
         self._unstarted = [service for service in services if service not in extra]
@@ -77,6 +89,9 @@ class OwnedServices(ContainerSource):
 
     def release(self) -> list[str]:
         return self._project.release()
+
+    def close(self) -> None:
+        self._health_events.close()
 
     def describe(self) -> dict[str, str]:
         images = sorted({str(container.attrs["Config"]["Image"]) for container in self._containers()})
@@ -89,6 +104,82 @@ class OwnedServices(ContainerSource):
 
     def find(self, name: str) -> Any | None:
         return self._project.find(service_of(self._topology, name))
+
+    # -- the verdict of `docker compose up --wait`
+
+    def start_failure(self) -> str:
+        """Wait until every service is up. Returns why one is not, or why `docker compose up --wait` would fail."""
+        services = self._project.services
+        awaited = {
+            other
+            for service in services
+            for other, options in self._depends_on(service).items()
+            if options.get("condition") == COMPLETED
+        }
+        extra = {service_of(self._topology, node.name) for node in self._topology.extra_nodes}
+        expected = [service for service in services if service in self._project.original["services"]]
+        expected = [service for service in expected if service not in awaited | extra]
+        try:
+            for service in awaited:  # the failure of an optional one has stopped nothing
+                self._condition_met(service, COMPLETED, time.monotonic(), COMPLETION_TIMEOUT)
+            running = self._wait_until_up(expected)
+            # Compose has rules of its own, which differ between its versions, such as on disabled health checks.
+            options = ["--wait", f"--wait-timeout={READY_TIMEOUT:.0f}", *_ONLY_START]
+            self._project.run("complete `up --wait`", ["up", *options, *running], 2 * READY_TIMEOUT)
+        except LabError as error:
+            return str(error)
+        finally:
+            self.close()
+        return ""
+
+    def _note_health(self, event: Mapping[str, Any]) -> None:
+        if event.get("Action") == "health_status: unhealthy":
+            self._turned_unhealthy.add(event["Actor"]["Attributes"][SERVICE_LABEL])
+
+    def _wait_until_up(self, services: Collection[str]) -> list[str]:
+        """Wait until these services are up or have done their work, and return those that run. Raises LabError."""
+        began = time.monotonic()
+        first_seen: dict[tuple[str, int], float] = {}
+        """When each service was first seen to be ready, after each number of restarts."""
+        while True:
+            running = []
+            waiting = []
+            for service in services:
+                container = self._project.container(service)
+                if service in self._turned_unhealthy:
+                    raise LabError(
+                        f"{service} became unhealthy before it was up{health.evidence(container)}; if it is only "
+                        "slow, give its health check a longer `start_period`"
+                    )
+                if self._has_done_its_work(service, container):
+                    continue
+                running.append(service)
+                now = time.monotonic()
+                if not self._condition_met(service, HEALTHY, began, READY_TIMEOUT):
+                    waiting.append(service)
+                elif count := container.attrs.get("RestartCount"):
+                    if now > first_seen.setdefault((service, count), now) + _CRASH_WINDOW:
+                        continue
+                    if first_seen[service, count] > began + READY_TIMEOUT:
+                        raise LabError(f"{service} keeps exiting{health.evidence(container)}")
+                    waiting.append(service)
+            if not waiting:
+                return running
+            time.sleep(POLL_INTERVAL)
+
+    def _has_done_its_work(self, service: str, container: Any) -> bool:
+        """Whether a service has exited with code 0. Raises LabError if compose would have seen that, and failed."""
+        state = container.attrs["State"]
+        if state["Status"] != "exited" or state["ExitCode"] or service in self._node_names:
+            return False
+        first_starts = [one.attrs["State"]["StartedAt"] for one in self._containers() if _is_first_start(one)]
+        first_look = max(map(datetime.fromisoformat, [state["StartedAt"], *first_starts])) + _FIRST_LOOK
+        if health.is_checked(container) or datetime.fromisoformat(state["FinishedAt"]) < first_look:
+            raise LabError(
+                f"{service} exited with code 0, which fails `docker compose up --wait`{health.evidence(container)}; "
+                f"if it is a one-shot service, let another one depend on it with `condition: {COMPLETED}`"
+            )
+        return True
 
     # -- one node
 
@@ -193,8 +284,7 @@ class OwnedServices(ContainerSource):
     def _start_service(self, service: str, container: Any) -> None:
         """Start a container through the engine, or through compose, which is slower, if the engine would omit steps."""
         if self._project.services.get(service, {}).get(compose_file.BY_COMPOSE):
-            options = ["--detach", "--no-deps", "--no-recreate", "--no-build", "--pull", "never"]
-            self._project.run(f"start {service}", ["up", *options, service], COMPLETION_TIMEOUT)
+            self._project.run(f"start {service}", ["up", *_ONLY_START, service], COMPLETION_TIMEOUT)
         else:
             self._engine.request(f"start {service}", container.start)
 
@@ -249,7 +339,10 @@ class OwnedServices(ContainerSource):
         timeout = COMPLETION_TIMEOUT if condition == COMPLETED else READY_TIMEOUT if required else 0.0
         since = waiting_since.setdefault(other, time.monotonic())
         try:
-            return self._condition_met(other, condition, since, timeout)
+            is_met = self._condition_met(other, condition, since, timeout)
+            if is_met and condition == HEALTHY and not health.is_checked(self._project.container(other)):
+                raise LabError(f"it waits until {other} is healthy, and that has no health check")
+            return is_met
         except LabError as error:
             if required:
                 raise LabError(f"{service} cannot start: {error}") from error
@@ -299,3 +392,8 @@ class OwnedServices(ContainerSource):
 
     def _containers(self) -> list[Any]:
         return [resource for kind, resource in self._engine.resources() if kind == "container"]
+
+
+def _is_first_start(container: Any) -> bool:
+    """Whether a container is a service of the project that the engine has never restarted."""
+    return SERVICE_LABEL in container.labels and not container.attrs.get("RestartCount")

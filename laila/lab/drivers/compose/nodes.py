@@ -9,8 +9,9 @@ from __future__ import annotations
 
 import os
 import re
+from collections.abc import Iterator
 from contextlib import suppress
-from pathlib import Path
+from pathlib import Path, PurePosixPath
 
 from laila.errors import BadConfig
 from laila.lab.drivers import launch
@@ -21,6 +22,7 @@ from laila.lab.drivers.docker.run_engine import FILES_DIR, tmpfs_options
 from laila.lab.topology import Commands, NodeSpec, Topology
 
 _TOKEN = re.compile(r"\{random:([a-z][a-z0-9-]*)\}")
+_MAX_SECRET_BYTES = 1 << 16
 _COPIED = (
     "image",
     "networks",
@@ -59,6 +61,8 @@ class NodeServices:
         self._topology = topology
         self._directory = directory
         self._files = launch.RunFiles()
+        self.secret_variables: dict[str, str] = {}
+        """The variables in which compose must find the new contents of secrets."""
 
     def variables(self) -> dict[str, str]:
         """Return the variables with which the compose files are read."""
@@ -88,28 +92,65 @@ class NodeServices:
         for node in topology.all_nodes:
             if node.command or node.environment or node.files:
                 self._configure(table, node)
-        self._replace_secrets(table.get("secrets") or {})
+        self._replace_secrets(table)
         return table
 
-    def _replace_secrets(self, secrets: Table) -> None:
-        """Point the project's secrets that the system generates for each run at files of the run."""
+    def _replace_secrets(self, table: Table) -> None:
+        """Give new contents to the secrets and the mounted files that the system generates for each run.
+
+        Each keeps the kind of its source, because compose treats files, variables and external secrets differently.
+        """
         if (system := self._topology.system) is None:
             return
-        contents = system.compose_secrets(secrets, lambda name: self._files.token(name).data.decode().strip())
-        identities = {name: _identity(name, secret) for name, secret in secrets.items()}
-        # Secrets that were equal stay equal.
-        new = {
-            identities[name]: content for name, content in reversed(list(contents.items())) if name in secrets
+        secrets = table.get("secrets") or {}
+        binds = [
+            mount
+            for service in table["services"].values()
+            for mount in service["volumes"]
+            if mount["type"] == "bind"
+        ]
+        named = [
+            (service, mount) for service in table["services"].values() for mount in _named_files(service)
+        ]
+        binds += (mount for _, mount in named)
+        real = {mount["source"]: _first_line(mount["source"]) for mount in binds}
+        real |= {name: self._real_secret(secret) for name, secret in secrets.items()}
+        new = system.compose_secrets(real, lambda name: self._files.token(name).data.decode().strip())
+        # Secrets that were equal stay equal, also if their source is missing.
+        sources = {
+            name: secret.get("file") or secret.get("environment") or name for name, secret in secrets.items()
         }
-        for name, identity in identities.items():
-            if content := contents.get(name) or new.get(identity):
-                path = self._write(f"secret.{name}", launch.NodeFile(f"{content}\n".encode()))
-                # A service that cannot read the real file must fail here too.
-                with suppress(KeyError, OSError):
-                    original = Path(secrets[name]["file"]).stat()
-                    os.chown(path, original.st_uid, original.st_gid)
-                    Path(path).chmod(original.st_mode)
-                secrets[name] = {"file": path}
+        by_source = {sources[name]: new[name] for name in secrets if name in new}
+        for name, secret in secrets.items():
+            content = by_source.get(sources[name])
+            if content and "environment" in secret:
+                variable = f"LAILA_LAB_SECRET_{len(self.secret_variables)}"
+                self.secret_variables[variable] = content
+                secrets[name] = {"environment": variable}
+            elif content and "file" in secret:
+                secrets[name] = {"file": self._stand_in(f"secret.{name}", secret["file"], content)}
+        for service, mount in named:
+            if mount["source"] in new:
+                service["volumes"].append(mount)
+        for number, mount in enumerate(binds):
+            if content := new.get(mount["source"]):
+                mount["source"] = self._stand_in(f"mount.{number}", mount["source"], content)
+
+    def _real_secret(self, secret: Table) -> str:
+        """Return the first line of a secret; empty if the lab cannot read it."""
+        if "environment" in secret:
+            value = compose_file.variable(compose_files(self._topology), secret["environment"]) or ""
+            return value.strip().partition("\n")[0]
+        return _first_line(secret["file"]) if "file" in secret else ""
+
+    def _stand_in(self, name: str, real: str, content: str) -> str:
+        """Write a file with the owner and the mode of the real one, so that the same services can read it."""
+        path = self._write(name, launch.NodeFile(f"{content}\n".encode()))
+        with suppress(OSError):
+            status = Path(real).stat()
+            os.chown(path, status.st_uid, status.st_gid)
+            Path(path).chmod(status.st_mode & 0o777)
+        return path
 
     def _add_service(self, table: Table, node: NodeSpec, model: Table) -> None:
         service: Table = {key: model[key] for key in _COPIED if key in model}
@@ -160,8 +201,22 @@ class NodeServices:
         return str(path)
 
 
-def _identity(name: str, secret: Table) -> bytes | str:
-    """Return a value that is equal for secrets with the same content."""
-    with suppress(KeyError, OSError):
-        return Path(secret["file"]).read_bytes().strip()
-    return str(secret.get("file") or secret.get("environment") or name)
+def _named_files(service: Table) -> Iterator[Table]:
+    """Yield a mount for each file that a service's variables name inside one of its mounted directories."""
+    for path in {PurePosixPath(value) for value in service["environment"].values() if value}:
+        above = [mount for mount in service["volumes"] if path.is_relative_to(mount["target"])]
+        mount = max(above, key=lambda one: len(one["target"]), default=None)
+        if mount and mount["type"] == "bind" and path != PurePosixPath(mount["target"]):
+            source = Path(mount["source"], path.relative_to(mount["target"]))
+            yield {"type": "bind", "source": str(source), "target": str(path), "read_only": True}
+
+
+def _first_line(path: str) -> str:
+    """Return the first line of a regular file that is not empty, if the lab can read one."""
+    with suppress(OSError):
+        if Path(path).is_file() and not compose_file.is_kernel_path(Path(path)):
+            with Path(path).open("rb") as file:
+                return (
+                    file.read(_MAX_SECRET_BYTES).decode("utf-8", "replace").strip().partition("\n")[0].strip()
+                )
+    return ""

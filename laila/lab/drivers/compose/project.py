@@ -6,8 +6,8 @@ services with hooks or inline files still need compose itself.
 
 from __future__ import annotations
 
+import copy
 import ipaddress
-import logging
 import shutil
 import time
 from collections.abc import Collection, Mapping, Sequence
@@ -23,14 +23,15 @@ from laila.lab.drivers.base import Driver, record
 from laila.lab.drivers.capabilities import DataDirectory
 from laila.lab.drivers.compose import disks as compose_disks
 from laila.lab.drivers.compose import file as compose_file
-from laila.lab.drivers.compose import health, storage
+from laila.lab.drivers.compose import health, rejections, storage
 from laila.lab.drivers.compose import ports as compose_ports
+from laila.lab.drivers.compose.builds import REPOSITORY, Builds, own_tag
 from laila.lab.drivers.compose.file import PROJECT_LABEL, SERVICE_LABEL, Table
 from laila.lab.drivers.compose.nodes import NodeServices, compose_files
 from laila.lab.drivers.compose.services import containers_of, project_of, service_of
 from laila.lab.drivers.deployment import REAL_STORAGE_OPTION, note_written, uses_real_storage
 from laila.lab.drivers.docker import podman
-from laila.lab.drivers.docker.engine import NODE_LABEL, has_start_interval, tar_of
+from laila.lab.drivers.docker.engine import NODE_LABEL, find_image, has_start_interval, tar_of
 from laila.lab.drivers.docker.job_container import in_container
 from laila.lab.drivers.docker.run_engine import CLOCKS_DIR, COMMAND_DIR, SDK_DIR, RunEngine
 from laila.lab.drivers.docker.sdk_output import SdkVolume
@@ -44,10 +45,6 @@ _PRELOAD = "LD_PRELOAD"
 _BUSY = 0.1
 """The share of a core above which a service is taken to be working. Health checks take less."""
 
-log = logging.getLogger("laila.lab")
-_NO_BASE_IMAGE = "failed to resolve source metadata"
-"""What BuildKit says when it cannot reach the registry of a `FROM` line."""
-
 
 class ComposeProject:
     """The project that a driver's run creates. It does not start any service: `lifecycle` does."""
@@ -60,8 +57,10 @@ class ComposeProject:
         self._engine = engine
         self.file = driver.run.path / "compose.json"
         """The adapted compose file. Only its owner can read it, because it may contain passwords."""
-        self.original_name = ""
-        """The name that the project has outside the lab."""
+        self._variables_file = driver.run.path / "secrets.env"
+        self._builds = Builds(engine.client, self.run)
+        self.original: Table = {"name": "", "services": {}, "volumes": {}}
+        """The project as it is outside the lab, once this process has created its copy."""
         self._host_reference = ""
         """Why the project keeps its fixed host ports; empty if they are moved."""
         self._container_ids: dict[str, str] = {}
@@ -72,7 +71,9 @@ class ComposeProject:
         table = self._adapted_table()
         compose_file.write(self.file, table)
         try:
-            self._create_containers(table)
+            if not self._topology.preparation.is_built:
+                self._engine.request("build the images", self._builds.build)
+            self.run(f"create the project {self.name}", ["create"], compose_file.CREATE_TIMEOUT)
         except LabError as error:
             if conflict := self._subnet_conflict(table):
                 raise LabError(conflict) from error
@@ -86,35 +87,19 @@ class ComposeProject:
             library = tar_of(clock_shift.LIBRARY, clock_shift.library(), 0o755, 0)
             self._engine.request("fill the clock volume", lambda: container.put_archive(CLOCKS_DIR, library))
 
-    def _create_containers(self, table: Table) -> None:
-        """Have compose create the containers.
+    def _judged_services(self, services: Table) -> list[str]:
+        """Return the services whose code a campaign or a test of applications judges.
 
-        A campaign and a test of applications judge the code, so its images are built again: one that exists may be
-        older than its sources.
+        Their images are built again, because one that exists may be older than its sources.
         """
-        action = f"create the project {self.name}"
-        if stale := self._services_to_build():
-            try:
-                self.run(action, ["build", *stale], compose_file.CREATE_TIMEOUT)
-            except LabError as error:
-                if _NO_BASE_IMAGE not in str(error) or self._missing_images(table):
-                    raise
-                log.warning(
-                    "a base image cannot be pulled, so the images are used as they are; they may be stale"
-                )
-        self.run(action, ["create"], compose_file.CREATE_TIMEOUT)
-
-    def _services_to_build(self) -> list[str]:
         topology = self._topology
-        if topology.preparation.is_built:
-            return []
-        built = [name for name, service in self.services.items() if service.get("build")]
-        if topology.preparation.relayed:
-            return built
-        if topology.system_names == topology.names:
-            return []
-        images = {self.services[service_of(topology, name)]["image"] for name in topology.system_names}
-        return [name for name in built if self.services[name]["image"] not in images]
+        spared = set(topology.image_recipes)  # the lab has just brought them up to date
+        if not topology.preparation.relayed:
+            if topology.system_names == topology.names and not topology.preparation.allows_stand_ins:
+                # Only a command starts those with a profile.
+                return [name for name, service in services.items() if "profiles" in service]
+            spared |= {services[service_of(topology, name)].get("image") for name in topology.system_names}
+        return [name for name, service in services.items() if service.get("image") not in spared]
 
     def run(self, action: str, arguments: Sequence[str], timeout: float) -> None:
         """Run a compose command on this project. Raises LabError with compose's own message.
@@ -135,7 +120,11 @@ class ComposeProject:
     def options(self) -> list[str]:
         """The options with which compose reaches this project."""
         directory = compose_file.directory(self.files)
-        return ["-p", self.name, "--project-directory", directory, "-f", str(self.file)]
+        options = ["-p", self.name, "--project-directory", directory, "-f", str(self.file)]
+        if self._variables_file.exists():  # with this option, compose no longer reads `.env` by itself
+            files = filter(Path.is_file, (Path(directory, ".env"), self._variables_file))
+            options += (f"--env-file={file}" for file in files)
+        return options
 
     @cached_property
     def all_services(self) -> dict[str, Any]:
@@ -243,6 +232,8 @@ class ComposeProject:
         for image in sorted(
             {service["image"] for service in table["services"].values() if service.get("image")}
         ):
+            if image.startswith(f"{REPOSITORY}:"):  # the error is that of its build
+                continue
             with suppress(errors.DockerException, OSError):
                 try:
                     self._engine.client.images.get(image)
@@ -275,7 +266,14 @@ class ComposeProject:
         topology = self._topology
         engine = self._engine
         nodes = NodeServices(topology, self._driver.run.path / "files")
-        table = nodes.apply(read_services(compose_files(topology), topology, nodes.variables()))
+        table = read_services(compose_files(topology), topology, nodes.variables())
+        self.original = copy.deepcopy(table)
+        if reason := next(rejections.in_files(table), ""):
+            raise BadConfig(f"`docker compose up` would fail: {reason}")
+        table = nodes.apply(table)
+        if nodes.secret_variables:
+            lines = (f"{name}='{value}'\n" for name, value in nodes.secret_variables.items())
+            supervisor.write_whole(self._variables_file, "".join(lines))
         if project_of(topology).files:
             engine.build_images([service.get("image") for service in table["services"].values()])
         else:
@@ -286,7 +284,6 @@ class ComposeProject:
         labels = {service: {NODE_LABEL: name} for service, name in names.items()}
         directory = compose_file.directory(compose_files(topology))
         self._host_reference = compose_ports.host_reference(table, directory, engine.client.endpoint.machine)
-        self.original_name = table.get("name", "")
         real_directories: Collection[str] = ()
         if topology.preparation.for_command:
             everything = table
@@ -299,6 +296,7 @@ class ComposeProject:
         keep = bool(self._host_reference) or topology.preparation.for_command
         adapted = compose_file.adapt(table, self.name, engine.labels(), labels, publish, keep_ports=keep)
         self._add_disks(adapted, names)
+        self._builds.adapt(adapted, self._judged_services(adapted["services"]))
         self._add_clocks(adapted, names)
         self._add_sdk_volume(adapted)
         if topology.preparation.eager_health_checks and has_start_interval(engine.client):
@@ -405,11 +403,11 @@ class ComposeProject:
 
     def _image_volumes(self, table: Table, service: str) -> list[str]:
         """The paths that a service's image declares with VOLUME; none if it has not been pulled or built yet."""
-        try:
-            image = self._engine.client.images.get(table["services"][service]["image"])
-        except self._engine.errors.DockerException:
-            return []
-        return list(image.attrs["Config"].get("Volumes") or ())
+        settings = table["services"][service]
+        for name in (settings.get("build") and own_tag(settings), settings.get("image")):
+            if name and (image := find_image(self._engine.client, name)):
+                return list(image.attrs["Config"].get("Volumes") or ())
+        return []
 
     def _add_clocks(self, table: Table, names: Mapping[str, str]) -> None:
         """Preload the clock shift library into the nodes, if the topology asks for it."""

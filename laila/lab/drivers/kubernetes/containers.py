@@ -116,11 +116,7 @@ class PodContainers(Restarts):
 
     def wait_ready(self, name: str, timeout: float) -> None:
         self._wait_until_running(name, START_TIMEOUT)
-        for container in self._pods.get(name).spec.containers:
-            if probe := container.startup_probe:
-                timeout += (probe.initial_delay_seconds or 0) + probe.period_seconds * probe.failure_threshold
-            if probe := container.readiness_probe:
-                timeout += (probe.initial_delay_seconds or 0) + probe.period_seconds
+        timeout += pod_status.probe_time(self._pods.get(name))
         self._wait(name, lambda pod: self._is_ready(name), "did not become ready", timeout)
 
     def _is_ready(self, name: str) -> bool:

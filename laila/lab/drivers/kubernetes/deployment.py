@@ -16,20 +16,28 @@ from laila.lab.drivers.base import Driver
 from laila.lab.drivers.deployment import (
     CLIENT_MEMORY,
     TIGHT_MEMORY,
+    Application,
     Deployment,
     Entrance,
     NodeLimits,
     Storage,
     address_at,
 )
-from laila.lab.drivers.kubernetes import helpers, pod_status
+from laila.lab.drivers.kubernetes import helpers, pod_status, references, rollouts
 from laila.lab.drivers.kubernetes.clients import restricted_pod
 from laila.lab.drivers.kubernetes.cluster import spec_of
-from laila.lab.drivers.kubernetes.entrances import NodePort, OtherPod, past_policies, through_services
+from laila.lab.drivers.kubernetes.entrances import (
+    NodePort,
+    OtherPod,
+    blocked,
+    is_own,
+    past_policies,
+    through_services,
+)
 from laila.lab.drivers.kubernetes.helpers import HelperPods
 from laila.lab.drivers.kubernetes.manifests import NAMESPACE_NAME, Object, nested
 from laila.lab.drivers.kubernetes.namespace import RUN_LABEL
-from laila.lab.drivers.kubernetes.pods import NodePods
+from laila.lab.drivers.kubernetes.pods import NodePods, workload_of
 from laila.lab.drivers.kubernetes.storage import missing_objects
 from laila.system.concurrency import wait_until
 from laila.system.line_channel import LineChannel
@@ -78,6 +86,69 @@ class PodDeployment(Deployment):
         return ""
 
     # -- applications
+
+    def start_failure(self) -> str:
+        return rollouts.failure(self._pods)
+
+    def applications(self) -> Sequence[Application]:
+        """Return each container of one pod of each other workload. The system's own jobs, such as backups, are none."""
+        if self._driver.borrowed:
+            return ()
+        nodes = [self._pods.get(name) for name in self._driver.topology.system_names]
+        own = {workload_of(node) for node in nodes}
+        pods = {
+            workload_of(pod) or f"pod/{pod.metadata.name}": pod
+            for pod in self._pods.all()
+            if workload_of(pod) not in own and RUN_LABEL not in (pod.metadata.labels or {})
+        }
+        applications: list[Application] = []
+        for title, pod in pods.items():
+            if title.startswith("job/") and is_own(pod.metadata.labels or {}, nodes[0].metadata.labels):
+                continue
+            spec = self._plain_spec(pod)
+            applications += (
+                Application(
+                    title,
+                    pod.metadata.name,
+                    container["image"],
+                    tuple(container.get("command") or ()),
+                    tuple(container.get("args") or ()),
+                    references.environment(container, self._config_map),
+                    tuple(mount["mountPath"] for mount in container.get("volumeMounts") or ()),
+                    tuple(references.mounted_secrets(spec, container)),
+                )
+                for container in spec["containers"]
+            )
+        return applications
+
+    def _config_map(self, name: str) -> Mapping[str, str]:
+        read = self._cluster.core.read_namespaced_config_map
+        found = self._cluster.find(f"read the ConfigMap {name}", read, name, self._pods.namespace)
+        return {} if found is None else found.data or {}
+
+    def _plain_spec(self, pod: Any) -> Object:
+        return dict(self._cluster.api.sanitize_for_serialization(pod.spec))
+
+    def access(self, application: Application, node: str, path: str) -> str:
+        container = self._cluster.api.sanitize_for_serialization(self._container(node))
+        if (pod := self._pods.named(application.key)) is None:
+            return ""
+        secrets = references.secrets_at(self._plain_spec(self._pods.get(node)), container, path)
+        for name, key in [one for one in secrets if self.secret(*one)] or secrets:
+            if way := references.secret_access(self._plain_spec(pod), name, key):
+                return f"{way}; give it a credential instead"
+        return ""
+
+    def entrance_of(self, application: Application, ports: Mapping[str, int]) -> Entrance:
+        """The lab's pod has only the labels that the policies ask for, so that no Service of the user's selects it."""
+        (entrance,) = self.entrances(ports)
+        pod = self._pods.named(application.key)
+        if entrance.problem or entrance.not_checked or pod is None:
+            return entrance
+        port = self._node_port(*next(iter(ports.items())))
+        return replace(
+            entrance, problem=blocked(port, self._policies(), self._namespace_labels(), _other_pod(pod))
+        )
 
     def entrances(self, ports: Mapping[str, int]) -> Sequence[Entrance]:
         needed = [
@@ -231,7 +302,7 @@ class PodDeployment(Deployment):
     def hints(self, name: str) -> list[str]:
         if (pod := self._pods.find(name)) is None or pod_status.is_ready(pod):
             return []
-        spec = self._cluster.api.sanitize_for_serialization(pod.spec)
+        spec = self._plain_spec(pod)
         hints = missing_objects(
             self._cluster, self._pods.namespace, spec, spec_of(self._driver.topology), optional=True
         )

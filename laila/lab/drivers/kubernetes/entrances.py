@@ -57,7 +57,7 @@ def through_services(port: NodePort, services: Sequence[Object], others: Sequenc
         selector = spec.get("selector") or {}
         selects_nodes = bool(selector) and selector.items() <= port.labels.items()
         selected = [pod for pod in others if selector and selector.items() <= pod.labels.items()]
-        is_of_other_nodes = not selects_nodes and any(_is_own(pod.labels, port.labels) for pod in selected)
+        is_of_other_nodes = not selects_nodes and any(is_own(pod.labels, port.labels) for pod in selected)
         if spec.get("clusterIP") == "None" or spec.get("type") == "ExternalName" or is_of_other_nodes:
             continue
         for item in spec.get("ports") or ():
@@ -96,7 +96,7 @@ def past_policies(
     for peer in (peer for policy in guards for peer in _peers(policy, port)):
         if "ipBlock" in peer or not matches(peer.get("namespaceSelector"), namespace):
             elsewhere = True
-        elif not _is_own(labels := _satisfying(peer.get("podSelector")), port.labels):
+        elif not is_own(labels := _satisfying(peer.get("podSelector")), port.labels):
             admitted.append(labels)
     if admitted:
         return _leaving(entrance, admitted[0], port, policies, others)
@@ -105,6 +105,29 @@ def past_policies(
         return replace(entrance, not_checked=reason)
     problem = f"the NetworkPolicy {_names(guards)} admits no application to port {port.number}"
     return replace(entrance, problem=entrance.problem or f"{problem}; add a rule for their pods")
+
+
+def blocked(port: NodePort, policies: Sequence[Object], namespace: Mapping[str, str], pod: OtherPod) -> str:
+    """Say which policy keeps a pod of the nodes' namespace away from their port; empty if none does."""
+    guards = _selecting(policies, "Ingress", port.labels)
+    peers = [peer for policy in guards for peer in _peers(policy, port)]
+    is_admitted = any(
+        matches(peer.get("namespaceSelector"), namespace) and matches(peer.get("podSelector"), pod.labels)
+        for peer in peers
+    )
+    if guards and not is_admitted:
+        return f"the NetworkPolicy {_names(guards)} does not admit {pod.name} to port {port.number}; label its pods"
+    guards = _selecting(policies, "Egress", pod.labels)
+    if guards and not _lets_out(guards, port):
+        return _no_egress(guards, pod, port)
+    return ""
+
+
+def _no_egress(policies: Sequence[Object], pod: OtherPod, port: NodePort) -> str:
+    return (
+        f"the NetworkPolicy {_names(policies)} does not let {pod.name} connect to port {port.number}; add an egress "
+        "rule for its pods"
+    )
 
 
 def _leaving(
@@ -119,14 +142,11 @@ def _leaving(
     guards = _selecting(policies, "Egress", labels)
     is_let_out = not guards or _lets_out(guards, port)
     real = [pod for pod in others if labels and labels.items() <= pod.labels.items()]
-    real = [pod for pod in real if not _is_own(pod.labels, port.labels)]
+    real = [pod for pod in real if not is_own(pod.labels, port.labels)]
     if not is_let_out and real:
         labels = {key: value for key, value in real[0].labels.items() if not _OF_CONTROLLERS.search(key)}
         if not _lets_out(guards := _selecting(policies, "Egress", labels), port):
-            problem = f"the NetworkPolicy {_names(guards)} does not let {real[0].name} connect to port {port.number}"
-            return replace(
-                entrance, problem=entrance.problem or f"{problem}; add an egress rule for its pods"
-            )
+            return replace(entrance, problem=entrance.problem or _no_egress(guards, real[0], port))
         origin = f"a pod with the labels of {real[0].name}"
     elif not is_let_out and not entrance.problem:
         return replace(
@@ -187,7 +207,7 @@ def _satisfying(selector: Object | None) -> dict[str, str]:
     return labels
 
 
-def _is_own(labels: Mapping[str, str], node: Mapping[str, str]) -> bool:
+def is_own(labels: Mapping[str, str], node: Mapping[str, str]) -> bool:
     """Whether these labels stand for the nodes, or for other pods of the same system, such as its backups."""
     if _NAME in labels:
         return labels[_NAME] == node.get(_NAME)

@@ -17,7 +17,8 @@ _REMEDIES = {
 """The reasons for which a waiting container is unlikely ever to start."""
 
 
-def _statuses(pod: Any | None) -> list[Any]:
+def statuses(pod: Any | None) -> list[Any]:
+    """The statuses of all containers, the init containers first."""
     if pod is None:
         return []
     return [*(pod.status.init_container_statuses or ()), *(pod.status.container_statuses or ())]
@@ -25,7 +26,7 @@ def _statuses(pod: Any | None) -> list[Any]:
 
 def status_of(pod: Any | None, container: str) -> Any | None:
     """The status of a container; None while there is none."""
-    return next((status for status in _statuses(pod) if status.name == container), None)
+    return next((status for status in statuses(pod) if status.name == container), None)
 
 
 def container_id(pod: Any | None, container: str) -> str:
@@ -54,9 +55,20 @@ def is_ready(pod: Any | None) -> bool:
     )
 
 
+def probe_time(pod: Any) -> float:
+    """The seconds that a pod's probes allow for its start."""
+    seconds = 0.0
+    for container in pod.spec.containers:
+        if probe := container.startup_probe:
+            seconds += (probe.initial_delay_seconds or 0) + probe.period_seconds * probe.failure_threshold
+        if probe := container.readiness_probe:
+            seconds += (probe.initial_delay_seconds or 0) + probe.period_seconds
+    return seconds
+
+
 def start_failure(pod: Any | None) -> str:
     """Say why the kubelet cannot start one of a pod's containers, and what to do; empty if there is no such error."""
-    for status in _statuses(pod):
+    for status in statuses(pod):
         if (waiting := status.state.waiting) is not None and waiting.reason in _REMEDIES:
             message = " ".join((waiting.message or status.image).split())[:200]
             return f"{waiting.reason} ({message}): {_REMEDIES[waiting.reason]}"

@@ -14,3 +14,7 @@ include: [@EXAMPLE_FILE@] # without the example service: [laila-cluster/compose.
 #       LAILA_LOCKS: laila://node1:7400,node2:7400,node3:7400/cluster
 #       LAILA_SECRET_FILE: /run/secrets/laila_secret
 #       LAILA_STATE_DIR: /tmp/state
+#
+# A service that mounts this folder, as with `.:/app`, could read the cluster's secret. Hide it from each such service:
+#
+#     tmpfs: [/app/laila-cluster]

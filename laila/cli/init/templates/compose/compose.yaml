@@ -4,10 +4,7 @@ include: [laila-cluster/compose.yaml] # laila's three nodes, their network `peer
 
 services:
   @SERVICE@:
-    # For a service with an image of its own, replace these three lines with `build` or `image`.
-    image: ${LAILA_IMAGE:-@IMAGE@}
-    entrypoint: [python3, /app/tickets.py]
-    volumes: ["./tickets.py:/app/tickets.py:ro"]
+    build: {context: ., dockerfile: tickets.Dockerfile, args: {LAILA_IMAGE: "${LAILA_IMAGE:-@IMAGE@}"}}
     deploy: {replicas: 2}
     init: true # passes on the signal of `docker compose stop`
     restart: unless-stopped
@@ -26,3 +23,6 @@ services:
       test: [CMD, python3, -Sc, "import socket; socket.create_connection(('127.0.0.1', 8000))"]
       interval: 10s
       start_period: 60s
+
+networks:
+  default: {} # podman-compose needs it declared

@@ -1,0 +1,160 @@
+"""Waits for the rollout of everything in a namespace, as `kubectl rollout status` does for one workload."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any
+
+from laila.errors import LabError
+from laila.lab.drivers.error_lines import error_lines
+from laila.lab.drivers.kubernetes import pod_status
+from laila.lab.drivers.kubernetes.namespace import RUN_LABEL
+from laila.lab.drivers.kubernetes.pods import NodePods, workload_of
+
+READY_TIMEOUT = 90.0
+"""Seconds that a pod may take to become ready once the nodes are, besides the time that its probes allow.
+
+A container that has exited while it waited for the nodes is restarted after up to 40 s.
+"""
+_PULL_TIMEOUT = 180.0
+"""Further seconds for a pod whose containers have not all started yet."""
+_FAILURE_TIMEOUT = 20.0
+_STABLE_AFTER = 5.0
+_POLL_INTERVAL = 0.5
+_LOG_LINES = 200
+
+
+@dataclass(frozen=True, slots=True)
+class _Unready:
+    """A workload that lacks a ready pod."""
+
+    kind: str
+    name: str
+    pod: Any | None
+    """That pod, if it exists."""
+    ready: int = 0
+    """The number of its pods that are ready."""
+
+    @property
+    def title(self) -> str:
+        return f"the {self.kind} {self.name}"
+
+
+def failure(pods: NodePods) -> str:
+    """Wait until every workload has its ready pods. Returns why one does not; empty if all do. Raises LabError."""
+    since: dict[tuple[str, int], float] = {}
+    """When each workload reached each number of ready pods. Those of a StatefulSet may start one after another."""
+    while True:
+        jobs = _list(pods, "Job", pods.cluster.batch.list_namespaced_job)
+        if failed := next(_failed_jobs(jobs), ""):
+            return failed
+        unready = [*_unready(pods), *_struggling_jobs(pods, jobs)]
+        now = time.monotonic()
+        for one in unready:
+            waited = now - since.setdefault((one.title, one.ready), now)
+            if waited > _patience(one.pod):
+                return f"{one.title} did not become ready within {waited:.0f} s: {_cause(pods, one.name, one.pod)}"
+        if not unready:
+            return ""
+        time.sleep(_POLL_INTERVAL)
+
+
+def _list(pods: NodePods, kind: str, request: Any) -> list[Any]:
+    """List the user's objects of a kind. One who may not list them cannot have installed any."""
+    if pods.denied([("list", "batch" if kind == "Job" else "apps", f"{kind.lower()}s")]):
+        return []
+    listed = pods.cluster.request(
+        f"list each {kind}", request, pods.namespace, label_selector=f"!{RUN_LABEL}"
+    )
+    return list(listed.items)
+
+
+def _struggling_jobs(pods: NodePods, jobs: Sequence[Any]) -> Iterator[_Unready]:
+    """Yield the Jobs that cannot start a pod, or are retrying. One that is merely at work may take its time."""
+    for job in (job for job in jobs if not job.status.succeeded and not job.spec.suspend):
+        own = [pod for pod in pods.all() if workload_of(pod) == f"job/{job.metadata.name}"]
+        has_restarted = any(status.restart_count for pod in own for status in pod_status.statuses(pod))
+        if job.status.failed or has_restarted or all(pod.status.phase == "Pending" for pod in own):
+            yield _Unready("Job", job.metadata.name, own[-1] if own else None)
+
+
+def _failed_jobs(jobs: Sequence[Any]) -> Iterator[str]:
+    for job in jobs:
+        for condition in job.status.conditions or ():
+            if condition.type == "Failed" and condition.status == "True":
+                yield f"the Job {job.metadata.name} has failed: {condition.message}"
+
+
+def _unready(pods: NodePods) -> Iterator[_Unready]:
+    apps = pods.cluster.apps
+    requests = {
+        "Deployment": apps.list_namespaced_deployment,
+        "StatefulSet": apps.list_namespaced_stateful_set,
+        "DaemonSet": apps.list_namespaced_daemon_set,
+    }
+    for kind, request in requests.items():
+        for workload in _list(pods, kind, request):
+            name = workload.metadata.name
+            wanted = (
+                workload.status.desired_number_scheduled if kind == "DaemonSet" else workload.spec.replicas
+            )
+            own = [pod for pod in pods.all() if workload_of(pod) == f"{kind.lower()}/{name}"]
+            waiting = [pod for pod in own if not _is_up(pod) and not pod_status.is_ending(pod)]
+            ready = sum(map(_is_up, own))
+            if ready < wanted or not workload.status.observed_generation:
+                yield _Unready(kind, name, next(iter(waiting), None), ready)
+    for pod in pods.all():
+        if not workload_of(pod) and not _is_up(pod) and pod.status.phase != "Succeeded":
+            yield _Unready("pod", pod.metadata.name, pod)
+
+
+def _is_up(pod: Any) -> bool:
+    """Whether a pod is ready, and has lasted since its last restart. Without a probe, it is ready between crashes."""
+    if not pod_status.is_ready(pod):
+        return False
+    restarted = [status for status in pod.status.container_statuses if status.restart_count]
+    return all(
+        status.state.running and time.time() - status.state.running.started_at.timestamp() > _STABLE_AFTER
+        for status in restarted
+    )
+
+
+def _patience(pod: Any | None) -> float:
+    """Return the seconds for which it is worth waiting for a pod."""
+    if pod is None:
+        return READY_TIMEOUT
+    if pod_status.start_failure(pod):
+        return _FAILURE_TIMEOUT
+    timeout = READY_TIMEOUT + pod_status.probe_time(pod)
+    if pod.status.phase == "Pending" and not any(one.restart_count for one in pod_status.statuses(pod)):
+        return timeout + _PULL_TIMEOUT
+    return timeout
+
+
+def _cause(pods: NodePods, name: str, pod: Any | None) -> str:
+    if reason := pod_status.start_failure(pod):
+        return reason
+    warning = pods.cluster.last_warning(pods.namespace, name if pod is None else pod.metadata.name)
+    return f"{pod_status.progress(pod)}{warning}{_last_output(pods, pod)}"
+
+
+def _last_output(pods: NodePods, pod: Any | None) -> str:
+    if pod is None:
+        return ""
+    for status in (status for status in pod_status.statuses(pod) if not status.ready):
+        with suppress(LabError):  # the container has never run
+            text = pods.cluster.request(
+                "return a log",
+                pods.cluster.core.read_namespaced_pod_log,
+                pod.metadata.name,
+                pods.namespace,
+                container=status.name,
+                tail_lines=_LOG_LINES,
+                _preload_content=False,
+            ).data.decode("utf-8", "replace")
+            if lines := error_lines(text):
+                return f"; its last output: {'; '.join(lines)}"
+    return ""
