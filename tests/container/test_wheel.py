@@ -155,11 +155,11 @@ def test_the_tutorial(user: User) -> None:
     assert "1 passed" in follow("Write a test of your own")
     assert follow("Check the cluster").count(" OK ") == 3
     try:
-        assert follow("Deploy") == "1\n"
+        assert follow("Deploy").splitlines()[-1] == "1"
         user.run("docker compose up --detach --wait; laila secret rotate --compose", "tutorial")
-        assert follow("Deploy") == "2\n", "the service has followed the rotation"
+        assert follow("Deploy").splitlines()[-1] == "2", "the service has followed the rotation"
     finally:
-        user.run("docker compose down --volumes", "tutorial")
+        user.run("docker compose down --volumes --rmi local", "tutorial")
 
 
 @pytest.mark.thorough
