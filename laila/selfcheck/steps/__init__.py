@@ -113,7 +113,7 @@ PRIVATE = _step(
     "private",
     "only the nodes have the secret",
     applications.secret_is_private,
-    "Whoever has the cluster's secret can act as a node, and sign in the cluster's name. An application needs only "
+    "A program with the cluster's secret can act as a node, and sign in the cluster's name. An application needs only "
     "a credential.",
     vital=True,
 )

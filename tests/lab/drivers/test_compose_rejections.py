@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 from pathlib import Path
 from typing import Any
 
@@ -152,3 +153,9 @@ def test_the_ways_in_which_a_service_gets_a_secret(
     assert bool(found) == bool(way)
     if "build" in shop:  # a later stage of a build may leave it behind
         assert exposure.access(table, "shop", secret, SECRET, lambda: [b"an image without it"]) == ""
+
+
+def test_a_mounted_pipe_is_not_read(tmp_path: Path) -> None:
+    os.mkfifo(pipe := tmp_path / "pipe")
+    table = project({"shop": {"volumes": [{"type": "bind", "source": str(pipe), "target": "/pipe"}]}})
+    assert exposure.access(table, "shop", exposure.Source(variable="KEY"), SECRET, list) == ""

@@ -13,10 +13,8 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path, PurePosixPath
 
-from laila.lab.drivers.compose.file import Table, directory, is_bind, variable
+from laila.lab.drivers.compose.file import Table, directory, first_line, is_bind, variable
 from laila.lab.drivers.docker.run_engine import FILES_DIR
-
-_MAX_BYTES = 1 << 16
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,8 +31,7 @@ class Source:
     def content(self) -> bytes:
         """The first line of a file of the host; empty for anything else."""
         if self.path is not None and not self.volume:
-            with suppress(OSError), Path(self.path).open("rb") as file:
-                return file.read(_MAX_BYTES).strip().partition(b"\n")[0]
+            return first_line(str(self.path)).encode()
         return b""
 
 

@@ -18,6 +18,7 @@ import re
 import shutil
 import tempfile
 from collections.abc import Collection, Iterable, Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -61,6 +62,7 @@ ENGINE_NAME = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9_.-]+")
 
 _DEFAULT_NAMES = [f"{stem}.{end}" for stem in ("compose", "docker-compose") for end in ("yml", "yaml")]
 """The names of files that compose finds by itself, in the order in which it looks for their overrides."""
+_MAX_SECRET_BYTES = 1 << 16
 _BRIDGE_NAME = "com.docker.network.bridge.name"
 _MAX_INTERFACE_NAME = 15
 _KERNEL = ("/proc", "/sys", "/dev")
@@ -480,6 +482,16 @@ def is_kernel_path(path: Path) -> bool:
     """Whether the source of a bind mount shows the machine itself, rather than ordinary files."""
     is_below = path == path.parent or any(path.is_relative_to(root) for root in _KERNEL)
     return is_below and _SHARED_MEMORY not in path.parents
+
+
+def first_line(path: str) -> str:
+    """Return the first line of a mounted file; empty unless that is a readable regular file. A pipe would block."""
+    with suppress(OSError):
+        if Path(path).is_file() and not is_kernel_path(Path(path)):
+            with Path(path).open("rb") as file:
+                text = file.read(_MAX_SECRET_BYTES).decode("utf-8", "replace")
+            return text.strip().partition("\n")[0].strip()
+    return ""
 
 
 def is_bind(options: Mapping[str, str]) -> bool:

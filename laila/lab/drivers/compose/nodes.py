@@ -22,7 +22,6 @@ from laila.lab.drivers.docker.run_engine import FILES_DIR, tmpfs_options
 from laila.lab.topology import Commands, NodeSpec, Topology
 
 _TOKEN = re.compile(r"\{random:([a-z][a-z0-9-]*)\}")
-_MAX_SECRET_BYTES = 1 << 16
 _COPIED = (
     "image",
     "networks",
@@ -113,7 +112,7 @@ class NodeServices:
             (service, mount) for service in table["services"].values() for mount in _named_files(service)
         ]
         binds += (mount for _, mount in named)
-        real = {mount["source"]: _first_line(mount["source"]) for mount in binds}
+        real = {mount["source"]: compose_file.first_line(mount["source"]) for mount in binds}
         real |= {name: self._real_secret(secret) for name, secret in secrets.items()}
         new = system.compose_secrets(real, lambda name: self._files.token(name).data.decode().strip())
         # Secrets that were equal stay equal, also if their source is missing.
@@ -141,7 +140,7 @@ class NodeServices:
         if "environment" in secret:
             value = compose_file.variable(compose_files(self._topology), secret["environment"]) or ""
             return value.strip().partition("\n")[0]
-        return _first_line(secret["file"]) if "file" in secret else ""
+        return compose_file.first_line(secret["file"]) if "file" in secret else ""
 
     def _stand_in(self, name: str, real: str, content: str) -> str:
         """Write a file with the owner and the mode of the real one, so that the same services can read it."""
@@ -209,14 +208,3 @@ def _named_files(service: Table) -> Iterator[Table]:
         if mount and mount["type"] == "bind" and path != PurePosixPath(mount["target"]):
             source = Path(mount["source"], path.relative_to(mount["target"]))
             yield {"type": "bind", "source": str(source), "target": str(path), "read_only": True}
-
-
-def _first_line(path: str) -> str:
-    """Return the first line of a regular file that is not empty, if the lab can read one."""
-    with suppress(OSError):
-        if Path(path).is_file() and not compose_file.is_kernel_path(Path(path)):
-            with Path(path).open("rb") as file:
-                return (
-                    file.read(_MAX_SECRET_BYTES).decode("utf-8", "replace").strip().partition("\n")[0].strip()
-                )
-    return ""

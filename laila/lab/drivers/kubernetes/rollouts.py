@@ -63,7 +63,7 @@ def failure(pods: NodePods) -> str:
 
 
 def _list(pods: NodePods, kind: str, request: Any) -> list[Any]:
-    """List the user's objects of a kind. One who may not list them cannot have installed any."""
+    """List the user's objects of a kind. Without the right to list them, there are taken to be none."""
     if pods.denied([("list", "batch" if kind == "Job" else "apps", f"{kind.lower()}s")]):
         return []
     listed = pods.cluster.request(
