@@ -204,6 +204,12 @@ def crashing_application(table: Table, directory: Path) -> None:
     add_shop(table, directory, entrypoint=["sh", "-c", "echo Error: no database; exit 3"])
 
 
+def failing_optional_one_shot(table: Table, directory: Path) -> None:
+    dependency = {"condition": "service_completed_successfully", "required": False}
+    add_shop(table, directory, depends_on={"migrate": dependency})
+    table["services"]["migrate"] = {"image": NODE.name, "entrypoint": ["sh", "-c", "exit 4"]}
+
+
 def missing_network(table: Table, directory: Path) -> None:
     table["networks"]["peers"] = {"external": True, "name": "laila-test-nobody-has-this"}
 
@@ -237,6 +243,7 @@ MISTAKES = {
         "FAILED: the whole deployment starts: shop became unhealthy before it was up",
     ),
     crashing_application: ("replicated", "FAILED: .* shop exited with code 3 .* Error: no database"),
+    failing_optional_one_shot: ("replicated", "FAILED: .* migrate exited with code 4"),
     missing_network: (
         "replicated",
         "FAILED: .* the external network laila-test-nobody-has-this does not exist",
@@ -331,6 +338,40 @@ def test_a_node_that_does_not_start_gives_its_cause(edit: Edit, cause: str, tmp_
     code, output = check("replicated", edit, tmp_path)
     assert code == 2, output
     assert cause in " ".join(output.partition("UNKNOWN: ")[2].split())
+
+
+def own_log_collector(table: Table, directory: Path) -> None:
+    """Nothing listens at its port while the real deployment is down."""
+    add_shop(table, directory, networks=["peers", "default"], ports=["127.0.0.1:17514:514"])
+    table["networks"]["default"] = {}
+    options = {"syslog-address": "tcp://127.0.0.1:17514"}
+    table["services"]["node2"]["logging"] = {"driver": "syslog", "options": options}
+
+
+def credential_in_a_directory(table: Table, directory: Path) -> None:
+    """The application needs the credential of the copy's secret, to become healthy."""
+    (directory / "keys").mkdir()
+    write_secret(directory / "keys/write.txt", credential(SECRET, Role.WRITE))
+    add_shop(
+        table,
+        directory,
+        secrets=[],
+        volumes=["./keys:/keys:ro"],
+        environment={"LAILA_SECRET_FILE": "/keys/write.txt", "LAILA_STATE_DIR": ""},
+        healthcheck={
+            "test": ["CMD", "python3", "-c", "import laila; laila.add_peer('node1:7400')"],
+            "interval": "1s",
+            "retries": 30,
+        },
+    )
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("edit", [own_log_collector, credential_in_a_directory])
+def test_a_sound_edit_passes_the_steps(edit: Edit, tmp_path: Path) -> None:
+    trial = "--workloads", "peering", "--faults", "none", "--settle", "0"
+    code, output = check("replicated", edit, tmp_path, *trial, promises=[])
+    assert code == 0, output
 
 
 @pytest.mark.long

@@ -222,6 +222,17 @@ def test_a_broken_application_fails_the_check(mistake: str, tmp_path: Path) -> N
     assert verdict in output.partition("FAILED: ")[2], output
 
 
+def test_a_cron_job_with_the_secret_fails_the_check(tmp_path: Path) -> None:
+    container = {"name": "report", "image": IMAGE, "envFrom": [{"secretRef": {"name": "laila-secret"}}]}
+    template = {"spec": {"restartPolicy": "Never", "containers": [container]}}
+    spec = {"schedule": "0 3 * * *", "jobTemplate": {"spec": {"template": template}}}
+    job = {"apiVersion": "batch/v1", "kind": "CronJob", "metadata": {"name": "report"}, "spec": spec}
+    (tmp_path / "job.json").write_text(json.dumps(job))
+    code, output = check(tmp_path, f'{chart(tmp_path)}\nmanifests = "job.json"', *SHORT)
+    assert code == 1, output
+    assert "cronjob/report can read the cluster's secret" in output.partition("FAILED: ")[2], output
+
+
 def test_a_job_that_cannot_start_fails_the_check(tmp_path: Path) -> None:
     container = {"name": "migrate", "image": "laila-test-nobody-has-this", "imagePullPolicy": "Never"}
     spec = {"template": {"spec": {"restartPolicy": "Never", "containers": [container]}}}

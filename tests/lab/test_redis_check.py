@@ -154,3 +154,19 @@ def test_the_pages_count_the_clients_lines_rightly() -> None:
     pages.append(Path(__file__).with_name("test_redis_topology.py"))
     for page in pages:
         assert re.findall(r"client(?: of|,) (\d+) lines", page.read_text()) == [str(count)], page
+
+
+@pytest.mark.parametrize("code", [pytest.param(0, marks=pytest.mark.thorough), 3])
+def test_a_service_that_is_no_node_may_end_but_not_fail(
+    code: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    need_engine()
+    monkeypatch.setenv("REDIS_IMAGE", redis_image())
+    service = f'  seed: {{image: $REDIS_IMAGE, entrypoint: [sh, -c, "exit {code}"]}}'
+    folder = copied(tmp_path / "project", compose={"services:": f"services:\n{service}"})
+    with (folder / "redis.toml").open("a") as file:
+        file.write('[[nodes]]\nname = "redis"\n')
+    found = check(folder, "redis.toml", "--faults", "kill")
+    assert found.code == (1 if code else 0), found
+    if code:
+        assert "seed exited with code 3" in found.result["sentence"]

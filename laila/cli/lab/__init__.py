@@ -42,7 +42,7 @@ EXAMPLES: Mapping[str, str] = {
     "lab": """\
   laila lab check                                 check peering, file locking and replicas under faults
   laila lab check --driver process                use local processes instead of containers
-  laila lab check compose/replicated.yaml         check the same promises on your deployment
+  laila lab check compose.yaml                    check the same promises on your deployment
   laila lab check replicated                      run the long check of peering and replicas
   laila lab check shared-volume                   run the long check of a shared volume
   laila lab check replicated --faults kill,partition --time 60
@@ -63,7 +63,7 @@ exit codes: 0 ok, 1 a check failed, 2 unknown or error
 """,
     "check": """\
   laila lab check
-  laila lab check compose/shared-volume.yaml
+  laila lab check compose.yaml
   laila lab check replicated
   laila lab check replicated --faults kill,pause,partition --time 60
   laila lab check replicated --faults partition+latency:ms=200,kill@node2 --workloads register,set --seed 7

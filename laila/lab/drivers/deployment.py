@@ -99,6 +99,8 @@ class Application:
     mount_points: tuple[str, ...] = ()
     secrets: tuple[str, ...] = ()
     """The names of the secrets that it mounts."""
+    is_running: bool = True
+    """False for a workload that has no pod, such as a CronJob."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -125,8 +127,11 @@ class Deployment(Capability):
         """Return the ways in which applications reach the nodes, given the port of each node."""
 
     @abc.abstractmethod
-    def start_failure(self) -> str:
-        """Wait until all services or workloads of a copy are up. Returns why the real ones would not be, or else ""."""
+    def start_failure(self, *, allows_one_shots: bool = False) -> str:
+        """Wait until all services or workloads of a copy are up. Returns why the real ones would not be, or else "".
+
+        `docker compose up --wait` fails if a service ends that no other one awaits. `allows_one_shots` accepts that.
+        """
 
     @abc.abstractmethod
     def applications(self) -> Sequence[Application]:

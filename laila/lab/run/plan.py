@@ -217,7 +217,9 @@ def plan_check(topology: Topology, trial: Plan | None = None) -> tuple[Topology,
     """
     system = system_of(topology)
     if isinstance(topology.source, ComposeSpec):
-        topology = topology.prepared(spares_data=True, judges_start=True)
+        topology = topology.prepared(spares_data=True)
+    if topology.source.defines_nodes and not topology.source.borrowed:
+        topology = topology.prepared(judges_start=True)
     plan = trial
     if plan is None and (defaults := system.defaults(topology)) is not None:
         plan = Plan(defaults.workloads, default_faults=defaults.faults, settle=defaults.settle)

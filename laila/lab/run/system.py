@@ -14,6 +14,7 @@ from typing import Any, ClassVar, cast
 from laila.errors import BadConfig
 from laila.lab import workloads
 from laila.lab.drivers.base import Driver
+from laila.lab.drivers.deployment import Deployment
 from laila.lab.history.record import History
 from laila.lab.report.result import Promise
 from laila.lab.run.progress import ProgressDisplay
@@ -113,7 +114,7 @@ class System:
 
     def preconditions(self, topology: Topology) -> Sequence[Step]:
         """Return the steps that begin every check, also one that consists of a single trial."""
-        return ()
+        return (OTHERS_START,) if topology.preparation.judges_start else ()
 
     def promises(
         self, topology: Topology, steps: Collection[str], workloads: Mapping[str, str]
@@ -201,4 +202,20 @@ START = Step(
     start_nodes,
     vital=True,
     explanation="A node did not become ready. Its log, linked below, says why.",
+)
+
+
+def _others_start(context: StepContext) -> str:
+    # Such files are often written for a plain `docker compose up`, with a service that sets the system up and ends.
+    if problem := context.driver.require(Deployment).start_failure(allows_one_shots=True):
+        context.fail(problem)
+    return "everything in the files is up"
+
+
+OTHERS_START = Step(
+    "starts",
+    "the whole deployment starts",
+    _others_start,
+    vital=True,
+    explanation="Every service or workload must come up, also those that are not nodes.",
 )

@@ -95,7 +95,7 @@ class Preparation:
     spares_data: bool = False
     """Whether a compose project must not write to storage that outlives it, because that may hold real data."""
     judges_start: bool = False
-    """Whether a step may ask how the services of a compose project have come up."""
+    """Whether a step may ask how the services of a compose project, or the workloads of a namespace, have come up."""
     allows_stand_ins: bool = False
     """Whether such a project gets empty directories for that storage, and networks of its own. The system then says
     what that leaves unchecked.
@@ -142,7 +142,7 @@ class Topology:
     """The uid that the image runs as, and that owns the nodes' state and files; 0 if it is root or unknown."""
     package: PackageSpec | None = None
     compose_variables: Mapping[str, str] = field(default_factory=dict, hash=False)
-    """Variables for interpolation in compose files. `{image}` is `image`, and `{random:NAME}` the path of a token."""
+    """Variables for interpolation in compose files. `{image}` stands for `image`."""
     resources: Resources = field(default_factory=Resources)
     state_mib: int = 0
     """If not 0, each node's state is on its own disk of this size (MiB), which can fill up or lose power. Each plain

@@ -26,7 +26,7 @@ def deployment_starts(session: LailaSession) -> str:
     known = surroundings(session.topology)
     if problem := known.files.start_problem or session.driver.require(Deployment).start_failure():
         session.fail(problem)
-    titles = dict.fromkeys(application.title for application in known.applications)
+    titles = dict.fromkeys(one.title for one in known.applications if one.is_running)
     return f"the nodes are up, and so is {', '.join(titles)}" if titles else "the nodes are up"
 
 

@@ -78,6 +78,14 @@ def test_an_image_that_need_not_be_fresh_is_the_users_own(project: Project) -> N
     assert project.build("2", fresh=()).id == built.id
 
 
+@pytest.mark.thorough
+def test_a_build_can_be_based_on_a_service_that_is_not_built_again(project: Project) -> None:
+    project.services["shop"]["build"]["additional_contexts"] = {f"{project.name}-base": "service:base"}
+    first = project.build("1")
+    first.tag(f"{project.name}-base")
+    assert project.build("2", fresh=("shop",)).attrs["RootFS"] == first.attrs["RootFS"]
+
+
 def test_the_images_of_other_projects_go_when_they_are_old(
     project: Project, monkeypatch: pytest.MonkeyPatch
 ) -> None:

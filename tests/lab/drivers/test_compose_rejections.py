@@ -159,3 +159,14 @@ def test_a_mounted_pipe_is_not_read(tmp_path: Path) -> None:
     os.mkfifo(pipe := tmp_path / "pipe")
     table = project({"shop": {"volumes": [{"type": "bind", "source": str(pipe), "target": "/pipe"}]}})
     assert exposure.access(table, "shop", exposure.Source(variable="KEY"), SECRET, list) == ""
+
+
+def test_a_secret_from_a_variable_is_found_in_a_mounted_dotenv(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(exposure, "variable", lambda files, name: SECRET.decode())
+    (tmp_path / ".env").write_bytes(b"KEY=" + SECRET)
+    table = project({"shop": {"volumes": [{**HERE, "source": str(tmp_path)}]}})
+    places = exposure.with_content(exposure.Source(variable="KEY"), [str(tmp_path)])
+    ways = [exposure.access(table, "shop", source, content, list) for source, content in places]
+    assert ways == ["mounts it at /app/.env; move it out of that directory", ""]

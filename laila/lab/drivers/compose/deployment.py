@@ -75,13 +75,13 @@ class ComposeDeployment(Deployment):
             remaining = [name for name in remaining if name not in reached]
         return entrances
 
-    def start_failure(self) -> str:
+    def start_failure(self, *, allows_one_shots: bool = False) -> str:
         assert isinstance(self._source, OwnedServices)
         reasons = rejections.on_engine(
             self._project.original, self._engine, self._first_node().attrs["Image"]
         )
         reason = self._engine.request("try the real settings", lambda: next(reasons, ""))
-        return reason or self._source.start_failure()
+        return reason or self._source.start_failure(allows_one_shots=allows_one_shots)
 
     def applications(self) -> Sequence[Application]:
         topology = self._driver.topology

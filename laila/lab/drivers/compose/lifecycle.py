@@ -107,7 +107,7 @@ class OwnedServices(ContainerSource):
 
     # -- the verdict of `docker compose up --wait`
 
-    def start_failure(self) -> str:
+    def start_failure(self, *, allows_one_shots: bool) -> str:
         """Wait until every service is up. Returns why one is not, or why `docker compose up --wait` would fail."""
         services = self._project.services
         awaited = {
@@ -122,7 +122,7 @@ class OwnedServices(ContainerSource):
         try:
             for service in awaited:  # the failure of an optional one has stopped nothing
                 self._condition_met(service, COMPLETED, time.monotonic(), COMPLETION_TIMEOUT)
-            running = self._wait_until_up(expected)
+            running = self._wait_until_up(expected, allows_one_shots)
             # Compose has rules of its own, which differ between its versions, such as on disabled health checks.
             options = ["--wait", f"--wait-timeout={READY_TIMEOUT:.0f}", *_ONLY_START]
             self._project.run("complete `up --wait`", ["up", *options, *running], 2 * READY_TIMEOUT)
@@ -136,7 +136,7 @@ class OwnedServices(ContainerSource):
         if event.get("Action") == "health_status: unhealthy":
             self._turned_unhealthy.add(event["Actor"]["Attributes"][SERVICE_LABEL])
 
-    def _wait_until_up(self, services: Collection[str]) -> list[str]:
+    def _wait_until_up(self, services: Collection[str], allows_one_shots: bool) -> list[str]:
         """Wait until these services are up or have done their work, and return those that run. Raises LabError."""
         began = time.monotonic()
         first_seen: dict[tuple[str, int], float] = {}
@@ -152,6 +152,8 @@ class OwnedServices(ContainerSource):
                         "slow, give its health check a longer `start_period`"
                     )
                 if self._has_done_its_work(service, container):
+                    if not allows_one_shots:
+                        self._require_unnoticed_exit(service, container)
                     continue
                 running.append(service)
                 now = time.monotonic()
@@ -168,10 +170,12 @@ class OwnedServices(ContainerSource):
             time.sleep(POLL_INTERVAL)
 
     def _has_done_its_work(self, service: str, container: Any) -> bool:
-        """Whether a service has exited with code 0. Raises LabError if compose would have seen that, and failed."""
         state = container.attrs["State"]
-        if state["Status"] != "exited" or state["ExitCode"] or service in self._node_names:
-            return False
+        return state["Status"] == "exited" and not state["ExitCode"] and service not in self._node_names
+
+    def _require_unnoticed_exit(self, service: str, container: Any) -> None:
+        """Raise LabError if compose would have seen that a service has exited, and failed."""
+        state = container.attrs["State"]
         first_starts = [one.attrs["State"]["StartedAt"] for one in self._containers() if _is_first_start(one)]
         first_look = max(map(datetime.fromisoformat, [state["StartedAt"], *first_starts])) + _FIRST_LOOK
         if health.is_checked(container) or datetime.fromisoformat(state["FinishedAt"]) < first_look:
@@ -179,7 +183,6 @@ class OwnedServices(ContainerSource):
                 f"{service} exited with code 0, which fails `docker compose up --wait`{health.evidence(container)}; "
                 f"if it is a one-shot service, let another one depend on it with `condition: {COMPLETED}`"
             )
-        return True
 
     # -- one node
 

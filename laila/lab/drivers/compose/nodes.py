@@ -8,7 +8,6 @@ the first node. It gets neither the variables nor the mounts of that one, which 
 from __future__ import annotations
 
 import os
-import re
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path, PurePosixPath
@@ -21,7 +20,6 @@ from laila.lab.drivers.compose.services import project_of, service_of
 from laila.lab.drivers.docker.run_engine import FILES_DIR, tmpfs_options
 from laila.lab.topology import Commands, NodeSpec, Topology
 
-_TOKEN = re.compile(r"\{random:([a-z][a-z0-9-]*)\}")
 _COPIED = (
     "image",
     "networks",
@@ -65,12 +63,8 @@ class NodeServices:
 
     def variables(self) -> dict[str, str]:
         """Return the variables with which the compose files are read."""
-
-        def token_path(match: re.Match[str]) -> str:
-            return self._write(f"token.{match[1]}", self._files.token(match[1]))
-
         return {
-            name: _TOKEN.sub(token_path, value.replace("{image}", self._topology.image))
+            name: value.replace("{image}", self._topology.image)
             for name, value in self._topology.compose_variables.items()
         }
 

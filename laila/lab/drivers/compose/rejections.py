@@ -52,7 +52,7 @@ def in_files(table: Table) -> Iterator[str]:
 
 
 def on_engine(table: Table, engine: RunEngine, image: str) -> Iterator[str]:
-    """Yield the reasons for which a normalized table would not start on this engine. `image` must have `true`."""
+    """Yield the reasons for which a normalized table would not start on this engine. `image` is any that it has."""
     yield from _missing_resources(table, engine)
     yield from _failing_log_drivers(table, engine, image)
     if engine.remote_reason:
@@ -176,7 +176,9 @@ def _failing_log_drivers(table: Table, engine: RunEngine, image: str) -> Iterato
         if compose_file.keeps_logs(service) or settings in tried:
             continue
         tried.append(settings)
-        if error := _log_error(engine, image, settings, connects=not _has_own_collector(table, settings)):
+        error = _log_error(engine, image, settings, connects=not _has_own_collector(table, settings))
+        # An image without `true` fails with any driver, but only after that has connected.
+        if error and error != _log_error(engine, image, {"driver": "none"}, connects=True):
             yield f"the log driver of {name} does not work: {error}"
 
 

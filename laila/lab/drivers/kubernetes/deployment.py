@@ -8,7 +8,7 @@ import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from functools import partial
+from functools import cached_property, partial
 from typing import Any
 
 from laila.errors import LabError
@@ -87,39 +87,58 @@ class PodDeployment(Deployment):
 
     # -- applications
 
-    def start_failure(self) -> str:
+    def start_failure(self, *, allows_one_shots: bool = False) -> str:
         return rollouts.failure(self._pods)
 
     def applications(self) -> Sequence[Application]:
-        """Return each container of one pod of each other workload. The system's own jobs, such as backups, are none."""
+        """Return each container of each other workload. The system's own jobs, such as backups, are none."""
         if self._driver.borrowed:
             return ()
+        return [
+            Application(
+                title,
+                title,
+                container["image"],
+                tuple(container.get("command") or ()),
+                tuple(container.get("args") or ()),
+                references.environment(container, self._config_map),
+                tuple(mount["mountPath"] for mount in container.get("volumeMounts") or ()),
+                tuple(references.mounted_secrets(pod["spec"], container)),
+                is_running="name" in pod["metadata"],
+            )
+            for title, pod in self._other_pods.items()
+            for container in pod["spec"]["containers"]
+        ]
+
+    @cached_property
+    def _other_pods(self) -> dict[str, Object]:
+        """One pod of each other workload, by its title. For one that has no pod yet, this is its template."""
+        cluster = self._cluster
+        pods = {}
+        for group, kind, request in (
+            ("apps", "deployment", cluster.apps.list_namespaced_deployment),
+            ("apps", "statefulset", cluster.apps.list_namespaced_stateful_set),
+            ("apps", "daemonset", cluster.apps.list_namespaced_daemon_set),
+            ("batch", "job", cluster.batch.list_namespaced_job),
+            ("batch", "cronjob", cluster.batch.list_namespaced_cron_job),
+        ):
+            if self._pods.denied([("list", group, f"{kind}s")]):
+                continue
+            for workload in self._list(f"each {kind}", request, label_selector=f"!{RUN_LABEL}"):
+                template = workload["spec"].get("jobTemplate", workload)["spec"]["template"]
+                metadata = {"labels": template.get("metadata", {}).get("labels", {})}
+                pods[f"{kind}/{workload['metadata']['name']}"] = {**template, "metadata": metadata}
+        for pod in self._pods.all():
+            if RUN_LABEL not in (pod.metadata.labels or {}):
+                title = workload_of(pod) or f"pod/{pod.metadata.name}"
+                pods[title] = cluster.api.sanitize_for_serialization(pod)
         nodes = [self._pods.get(name) for name in self._driver.topology.system_names]
         own = {workload_of(node) for node in nodes}
-        pods = {
-            workload_of(pod) or f"pod/{pod.metadata.name}": pod
-            for pod in self._pods.all()
-            if workload_of(pod) not in own and RUN_LABEL not in (pod.metadata.labels or {})
-        }
-        applications: list[Application] = []
         for title, pod in pods.items():
-            if title.startswith("job/") and is_own(pod.metadata.labels or {}, nodes[0].metadata.labels):
-                continue
-            spec = self._plain_spec(pod)
-            applications += (
-                Application(
-                    title,
-                    pod.metadata.name,
-                    container["image"],
-                    tuple(container.get("command") or ()),
-                    tuple(container.get("args") or ()),
-                    references.environment(container, self._config_map),
-                    tuple(mount["mountPath"] for mount in container.get("volumeMounts") or ()),
-                    tuple(references.mounted_secrets(spec, container)),
-                )
-                for container in spec["containers"]
-            )
-        return applications
+            is_job = title.startswith(("job/", "cronjob/"))
+            if is_job and is_own(pod["metadata"].get("labels", {}), nodes[0].metadata.labels):
+                own.add(title)
+        return {title: pod for title, pod in pods.items() if title not in own}
 
     def _config_map(self, name: str) -> Mapping[str, str]:
         read = self._cluster.core.read_namespaced_config_map
@@ -131,24 +150,20 @@ class PodDeployment(Deployment):
 
     def access(self, application: Application, node: str, path: str) -> str:
         container = self._cluster.api.sanitize_for_serialization(self._container(node))
-        if (pod := self._pods.named(application.key)) is None:
-            return ""
         secrets = references.secrets_at(self._plain_spec(self._pods.get(node)), container, path)
         for name, key in [one for one in secrets if self.secret(*one)] or secrets:
-            if way := references.secret_access(self._plain_spec(pod), name, key):
+            if way := references.secret_access(self._other_pods[application.key]["spec"], name, key):
                 return f"{way}; give it a credential instead"
         return ""
 
     def entrance_of(self, application: Application, ports: Mapping[str, int]) -> Entrance:
         """The lab's pod has only the labels that the policies ask for, so that no Service of the user's selects it."""
         (entrance,) = self.entrances(ports)
-        pod = self._pods.named(application.key)
-        if entrance.problem or entrance.not_checked or pod is None:
+        if entrance.problem or entrance.not_checked:
             return entrance
         port = self._node_port(*next(iter(ports.items())))
-        return replace(
-            entrance, problem=blocked(port, self._policies(), self._namespace_labels(), _other_pod(pod))
-        )
+        pod = OtherPod(application.title, self._other_pods[application.key]["metadata"].get("labels", {}))
+        return replace(entrance, problem=blocked(port, self._policies(), self._namespace_labels(), pod))
 
     def entrances(self, ports: Mapping[str, int]) -> Sequence[Entrance]:
         needed = [

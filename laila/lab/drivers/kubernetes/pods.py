@@ -25,7 +25,7 @@ _WATCH_SECONDS = 60
 _RETRY_DELAY = 0.5
 _MAX_OUTAGE = 10.0
 """Seconds for which the last known pods are used while the cluster does not answer."""
-_FAILURE_TIMEOUT = 20.0
+FAILURE_TIMEOUT = 20.0
 """Seconds for which a container may fail to start: a pull can be retried, and a Job may still create its Secret."""
 
 
@@ -143,7 +143,7 @@ class NodePods:
             now = time.monotonic()
             failure = pod_status.start_failure(pod)
             fine = fine if failure else now
-            if now > fine + _FAILURE_TIMEOUT:
+            if now > fine + FAILURE_TIMEOUT:
                 raise LabError(f"{problem}: {failure}")
             if now > began + timeout or self._closed.wait(0.05):
                 warning = self.cluster.last_warning(

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Hashable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
@@ -12,7 +12,7 @@ from laila.errors import LabError
 from laila.lab.drivers.error_lines import error_lines
 from laila.lab.drivers.kubernetes import pod_status
 from laila.lab.drivers.kubernetes.namespace import RUN_LABEL
-from laila.lab.drivers.kubernetes.pods import NodePods, workload_of
+from laila.lab.drivers.kubernetes.pods import FAILURE_TIMEOUT, NodePods, workload_of
 
 READY_TIMEOUT = 90.0
 """Seconds that a pod may take to become ready once the nodes are, besides the time that its probes allow.
@@ -21,7 +21,6 @@ A container that has exited while it waited for the nodes is restarted after up 
 """
 _PULL_TIMEOUT = 180.0
 """Further seconds for a pod whose containers have not all started yet."""
-_FAILURE_TIMEOUT = 20.0
 _STABLE_AFTER = 5.0
 _POLL_INTERVAL = 0.5
 _LOG_LINES = 200
@@ -43,19 +42,39 @@ class _Unready:
         return f"the {self.kind} {self.name}"
 
 
+class _Stopwatch:
+    """Measures for how long something has been seen without a break, on this machine's clock."""
+
+    def __init__(self) -> None:
+        self._previous: dict[Hashable, float] = {}
+        self._current: dict[Hashable, float] = {}
+
+    def next_round(self) -> None:
+        """Forget what the last round has not seen."""
+        self._previous = self._current
+        self._current = {}
+
+    def seen_for(self, *key: Hashable) -> float:
+        now = time.monotonic()
+        return now - self._current.setdefault(key, self._previous.get(key, now))
+
+
 def failure(pods: NodePods) -> str:
     """Wait until every workload has its ready pods. Returns why one does not; empty if all do. Raises LabError."""
+    stopwatch = _Stopwatch()
     since: dict[tuple[str, int], float] = {}
     """When each workload reached each number of ready pods. Those of a StatefulSet may start one after another."""
     while True:
+        stopwatch.next_round()
         jobs = _list(pods, "Job", pods.cluster.batch.list_namespaced_job)
         if failed := next(_failed_jobs(jobs), ""):
             return failed
-        unready = [*_unready(pods), *_struggling_jobs(pods, jobs)]
+        unready = [*_unready(pods, stopwatch), *_struggling_jobs(pods, jobs)]
         now = time.monotonic()
         for one in unready:
             waited = now - since.setdefault((one.title, one.ready), now)
-            if waited > _patience(one.pod):
+            is_stuck = pod_status.start_failure(one.pod) and stopwatch.seen_for(one.title) > FAILURE_TIMEOUT
+            if is_stuck or waited > _patience(one.pod):
                 return f"{one.title} did not become ready within {waited:.0f} s: {_cause(pods, one.name, one.pod)}"
         if not unready:
             return ""
@@ -88,7 +107,7 @@ def _failed_jobs(jobs: Sequence[Any]) -> Iterator[str]:
                 yield f"the Job {job.metadata.name} has failed: {condition.message}"
 
 
-def _unready(pods: NodePods) -> Iterator[_Unready]:
+def _unready(pods: NodePods, stopwatch: _Stopwatch) -> Iterator[_Unready]:
     apps = pods.cluster.apps
     requests = {
         "Deployment": apps.list_namespaced_deployment,
@@ -102,32 +121,28 @@ def _unready(pods: NodePods) -> Iterator[_Unready]:
                 workload.status.desired_number_scheduled if kind == "DaemonSet" else workload.spec.replicas
             )
             own = [pod for pod in pods.all() if workload_of(pod) == f"{kind.lower()}/{name}"]
-            waiting = [pod for pod in own if not _is_up(pod) and not pod_status.is_ending(pod)]
-            ready = sum(map(_is_up, own))
+            down = [pod for pod in own if not _is_up(pod, stopwatch)]
+            waiting = [pod for pod in down if not pod_status.is_ending(pod)]
+            ready = len(own) - len(down)
             if ready < wanted or not workload.status.observed_generation:
                 yield _Unready(kind, name, next(iter(waiting), None), ready)
     for pod in pods.all():
-        if not workload_of(pod) and not _is_up(pod) and pod.status.phase != "Succeeded":
+        if not workload_of(pod) and not _is_up(pod, stopwatch) and pod.status.phase != "Succeeded":
             yield _Unready("pod", pod.metadata.name, pod)
 
 
-def _is_up(pod: Any) -> bool:
+def _is_up(pod: Any, stopwatch: _Stopwatch) -> bool:
     """Whether a pod is ready, and has lasted since its last restart. Without a probe, it is ready between crashes."""
     if not pod_status.is_ready(pod):
         return False
-    restarted = [status for status in pod.status.container_statuses if status.restart_count]
-    return all(
-        status.state.running and time.time() - status.state.running.started_at.timestamp() > _STABLE_AFTER
-        for status in restarted
-    )
+    restarts = sum(status.restart_count for status in pod.status.container_statuses)
+    return not restarts or stopwatch.seen_for(pod.metadata.uid, restarts) > _STABLE_AFTER
 
 
 def _patience(pod: Any | None) -> float:
     """Return the seconds for which it is worth waiting for a pod."""
     if pod is None:
         return READY_TIMEOUT
-    if pod_status.start_failure(pod):
-        return _FAILURE_TIMEOUT
     timeout = READY_TIMEOUT + pod_status.probe_time(pod)
     if pod.status.phase == "Pending" and not any(one.restart_count for one in pod_status.statuses(pod)):
         return timeout + _PULL_TIMEOUT
