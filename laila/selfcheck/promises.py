@@ -89,14 +89,17 @@ def promises_of(
             own_gaps += [gap for gap in gaps if gap.promise == REPLICAS and not gap.is_partial]
         bypassed = next((gap.reason for gap in own_gaps if not gap.is_partial), "")
         not_checked = bypassed or not_made
-        if not statement and not not_checked:
+        is_left_out = not statement and not not_checked
+        if is_left_out:
             not_checked = f"this run does not have the workload {next(iter(definition.claims.values()))[0]}"
         if left_out:
             statement += f"; no workload ran on {', '.join(left_out)}"
         if parts := [gap.reason for gap in own_gaps if gap.is_partial]:
             statement += f"; not checked: {'; '.join(parts)}"
         keys = (*own_steps, *(f"judge-{name}" for name in own_workloads))
-        return Promise(definition.title, statement, keys, not_checked, definition.title in required)
+        return Promise(
+            definition.title, statement, keys, not_checked, definition.title in required, is_left_out
+        )
 
     first = topology.system_names[0]
     inventory = inventories(topology).get(first)

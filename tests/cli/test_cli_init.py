@@ -15,6 +15,7 @@ import yaml
 
 from laila.cli.main import main
 from laila.lab.drivers.compose import file as compose_file
+from laila.lab.run import topology_file
 from laila.system.authorities import credential
 from laila.system.files.shipped import COMPOSE
 from laila.system.keyring import Role
@@ -26,6 +27,12 @@ SECRETS = [f"laila-cluster/{name}.txt" for name in ("secret", "read-credential",
 def contents(directory: Path) -> dict[str, bytes]:
     files = filter(Path.is_file, directory.rglob("*"))
     return {str(file.relative_to(directory)): file.read_bytes() for file in files}
+
+
+def listed_files(directory: Path) -> list[str]:
+    """Return the compose files of a project's topology."""
+    table = topology_file._resolve_paths(tomllib.loads((directory / "lab.toml").read_text()), directory)
+    return [str(Path(file).relative_to(directory.resolve())) for file in table["compose"]]
 
 
 def test_the_nodes_are_those_of_the_shipped_file(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -74,10 +81,32 @@ def test_an_existing_project_gets_laila_beside_its_files(
     assert own.items() < after.items()
     assert "compose.yaml" not in after, "compose would prefer it to the user's file"
     assert b"-f docker-compose.override.yml -f compose.laila.yaml up" in after["README.laila.md"]
-    assert tomllib.loads(after["lab.toml"].decode())["compose"] == [*list(own)[:2], "compose.laila.yaml"]
+    assert listed_files(tmp_path) == [*list(own)[:2], "compose.laila.yaml"]
+    (tmp_path / "docker-compose.override.yml").unlink()  # a clone lacks one that git ignores
+    assert listed_files(tmp_path) == ["docker-compose.yml", "compose.laila.yaml"]
+    assert after["tickets.Dockerfile.dockerignore"] == b"*\n!tickets.py\n"
     assert b'mark.lab("compose.tickets.yaml")' in after["test_tickets.py"]
     assert b"run: laila lab check lab.toml" in after[".github/workflows/laila.yml"]
     assert "tmpfs: [/app/laila-cluster]" in capsys.readouterr().out
+
+
+def test_files_that_are_added_later_count(tmp_path: Path) -> None:
+    main(["init", str(tmp_path)])
+    (tmp_path / "compose.override.yaml").write_text("services: {}\n")
+    assert listed_files(tmp_path) == ["compose.yaml", "compose.override.yaml"]
+    (tmp_path / ".env").write_text("COMPOSE_FILE=compose.yaml:production.yaml\n")
+    assert listed_files(tmp_path) == ["compose.yaml", "production.yaml"]
+
+
+@pytest.mark.real
+@pytest.mark.container
+def test_the_compose_files_may_be_in_another_folder_and_include_others(tmp_path: Path) -> None:
+    (tmp_path / "deploy").mkdir()
+    (tmp_path / "deploy/compose.yaml").write_text("include: [more.yaml]\n")
+    (tmp_path / "deploy/more.yaml").write_text("services:\n  node1:\n    image: mine\n")
+    (tmp_path / ".env").write_text("COMPOSE_FILE=deploy/compose.yaml\n")
+    assert main(["init", str(tmp_path)]) == 0
+    assert {"node1", "laila-node1", "tickets"} < set(topologies.load(str(tmp_path / "lab.toml")).names)
 
 
 def test_the_compose_files_may_be_named_in_dotenv(tmp_path: Path) -> None:
@@ -87,7 +116,7 @@ def test_the_compose_files_may_be_named_in_dotenv(tmp_path: Path) -> None:
         (tmp_path / name).write_text("services: {}\n")
     (tmp_path / ".env").write_text(f'MODE=test\nCOMPOSE_FILE="{":".join(own)}" # ours\n')
     assert main(["init", str(tmp_path)]) == 0
-    assert tomllib.loads((tmp_path / "lab.toml").read_text())["compose"] == [*own, "compose.laila.yaml"]
+    assert listed_files(tmp_path) == [*own, "compose.laila.yaml"]
     assert not (tmp_path / "compose.yaml").exists()
 
 

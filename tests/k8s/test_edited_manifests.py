@@ -243,6 +243,28 @@ def test_a_job_that_cannot_start_fails_the_check(tmp_path: Path) -> None:
     assert re.search("FAILED: .* the Job migrate .* ErrImageNeverPull", output), output
 
 
+def test_a_job_starts_after_the_nodes_and_may_fail_late(tmp_path: Path) -> None:
+    program = "import laila, time; laila.add_peer('laila:7400'); time.sleep(20); raise SystemExit('Error: too late')"
+    mounts = [{"name": "credential", "mountPath": "/run/secrets/laila_secret", "subPath": "secret"}]
+    container = {
+        "name": "seed",
+        "image": IMAGE,
+        "command": ["python3", "-c", program],
+        "volumeMounts": mounts,
+    }
+    pod = {
+        "restartPolicy": "Never",
+        "containers": [container],
+        "volumes": [{"name": "credential", "secret": CREDENTIAL}],
+    }
+    spec = {"backoffLimit": 0, "template": {"metadata": {"labels": {"laila.peer": "allowed"}}, "spec": pod}}
+    job = {"apiVersion": "batch/v1", "kind": "Job", "metadata": {"name": "seed"}, "spec": spec}
+    (tmp_path / "job.json").write_text(json.dumps(job))
+    code, output = check(tmp_path, f'{chart(tmp_path)}\nmanifests = "job.json"', *SHORT)
+    assert code == 1, output
+    assert re.search("FAILED: .* the Job seed has failed.* too late", output), output
+
+
 @pytest.fixture
 def prepared_volumes(tmp_path: Path) -> Iterator[list[str]]:
     """Three PersistentVolumes in a class of their own, which has the name of the first."""

@@ -22,6 +22,14 @@ def test_the_project_is_tested_broken_and_deployed(tmp_path: Path) -> None:
         assert "1 passed" in shell.run("cd project; pytest")
         assert shell.run("cd project; laila lab check lab.toml").count(" OK ") == 3
 
+        files = "secret=laila-cluster/secret.txt, also-accept=laila-cluster/secret.txt"
+        leak = f"secretGenerator: [{{name: copy, files: [{files}]}}]"
+        shell.run(f"cp -a project leaky; cd leaky; echo '{leak}' >>kustomization.yaml")
+        shell.run("cd leaky; sed -i 's/secretName: laila-write-credential/secretName: copy/' tickets.yaml")
+        assert "can read the cluster's secret" in shell.run(
+            "cd leaky; laila lab check lab.toml >&2", fails=True
+        )
+
         readme = pages.parse("README.md", (tmp_path / "project/README.md").read_text())
         (deploy,) = (block.text for block in readme if block.section == "Deploy it")
         shell.run(f"cd project\n{deploy}{pages.CHECK_STATUS}")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -33,12 +34,7 @@ IGNORE_FILE = f"{CLUSTER}/.gitignore"
 _TEMPLATES = Path(__file__).with_name("templates")
 _IMAGE = f"laila-node:{TAG}"
 _DOCKERFILE = "tickets.Dockerfile"
-_COMPOSE_NAMES = ("compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml")
-"""The files that compose finds by itself, in its order."""
-_OVERRIDE_NAMES = [
-    f"{stem}.override.{end}" for stem in ("compose", "docker-compose") for end in ("yml", "yaml")
-]
-_COMPOSE_FILE_SETTING = re.compile(r"""^(?:export +)?COMPOSE_FILE *= *["']?([^\s"']+)""", re.MULTILINE)
+_NAMED_FILE = re.compile(r"[\w./-]+\.ya?ml\b")
 _NODES_HEADER = """\
 # laila's three nodes, each with a replica of the pool `cluster` on a volume of its own.
 #
@@ -126,7 +122,7 @@ def _compose_files(directory: Path, common: Mapping[str, str]) -> dict[str, str]
         "NODES": "node1.node2.node3",
         "HEADER": "# Your services, beside laila's nodes.",
         "COMPOSE": "docker compose",
-        "COMPOSE_FILES": '["compose.yaml"]',
+        "COMPOSE_FILES": '["."]',
         "SERVICE_FILES": f"`compose.yaml`, `{_DOCKERFILE}`",
         "SETUP_STEPS": "",
     }
@@ -146,7 +142,7 @@ def _files_beside(directory: Path, own: Sequence[str], common: Mapping[str, str]
 
     The example's test starts none of their services, which may be slow to build, or need a login or a real server.
     """
-    users_text = "\n".join((directory / name).read_text(encoding="utf-8", errors="replace") for name in own)
+    users_text = _text_with_includes([directory / name for name in own])
 
     def is_taken(pattern: str) -> bool:
         """Whether the user's files may define such a name. Compose would merge two definitions, or refuse them."""
@@ -158,8 +154,10 @@ def _files_beside(directory: Path, own: Sequence[str], common: Mapping[str, str]
         **_service_names("laila-tickets" if is_taken("tickets(-2)?") else "tickets"),
         "HEADER": "# An example service, beside laila's nodes.",
         "COMPOSE": "docker compose" + "".join(f" -f {name}" for name in all_files),
-        "COMPOSE_FILES": json.dumps(all_files),
-        "EXAMPLE_FILE": EXAMPLE_COMPOSE_FILE,
+        "COMPOSE_FILES": json.dumps([".", ADDED_COMPOSE_FILE]),
+        # Compose resolves the paths in all files, and so in ours, from the folder of the first.
+        "EXAMPLE_FILE": os.path.relpath(directory / EXAMPLE_COMPOSE_FILE, (directory / own[0]).parent),
+        "NODES_FILE": os.path.relpath(directory / CLUSTER / "compose.yaml", (directory / own[0]).parent),
         "SERVICE_FILES": f"`{EXAMPLE_COMPOSE_FILE}`, `{_DOCKERFILE}`",
         "ADDED_ROW": f"| `{ADDED_COMPOSE_FILE}` | adds laila to your compose files, and connects your services |",
         "TOPOLOGY": EXAMPLE_COMPOSE_FILE,
@@ -168,6 +166,7 @@ def _files_beside(directory: Path, own: Sequence[str], common: Mapping[str, str]
     texts = {
         ADDED_COMPOSE_FILE: _render("compose/added.yaml", values),
         EXAMPLE_COMPOSE_FILE: _render("compose/compose.yaml", values),
+        f"{_DOCKERFILE}.dockerignore": "*\n!tickets.py\n",  # the user's .dockerignore may allow only their own files
         _DOCKERFILE: _render(f"compose/{_DOCKERFILE}", values),
         f"{CLUSTER}/compose.yaml": _nodes_compose_file(),
         **_described(COMPOSE, values),
@@ -183,28 +182,28 @@ def _service_names(service: str) -> dict[str, str]:
 
 def _users_compose_files(directory: Path, ours: str) -> list[str]:
     """Return the files that `docker compose` reads in a folder, unless an interrupted `laila init` left them."""
-    if listed := _files_in_dotenv(directory):
-        return listed
-    main = [name for name in _COMPOSE_NAMES if (directory / name).is_file()]
-    if not main or _has(directory / main[0], ours):
+    from laila.lab.drivers.compose.file import default_files  # a project for Kubernetes does not need it
+
+    paths = [path for path in default_files(directory) if path.name != ADDED_COMPOSE_FILE]
+    if missing := [path for path in paths if not path.is_file()]:
+        raise BadConfig(
+            f"COMPOSE_FILE in {directory / '.env'} names {missing[0]}, which does not exist; correct it"
+        )
+    if not paths or _has(paths[0], ours):
         return []
-    overrides = [name for name in _OVERRIDE_NAMES if (directory / name).is_file()]
-    return [main[0], *overrides[:1]]
+    return [os.path.relpath(path, directory) for path in paths]
 
 
-def _files_in_dotenv(directory: Path) -> list[str]:
-    """Return the files that COMPOSE_FILE names in a folder's `.env`, if ours can be added to them."""
-    dotenv = directory / ".env"
-    if not dotenv.is_file():
-        return []
-    settings = _COMPOSE_FILE_SETTING.findall(dotenv.read_text(encoding="utf-8", errors="replace"))
-    if not settings:
-        return []
-    names = [name for name in settings[-1].split(":") if Path(name).name != ADDED_COMPOSE_FILE]
-    # Compose resolves the paths in all files, and so in ours, from the folder of the first.
-    if names and Path(names[0]).parent == Path() and all((directory / name).is_file() for name in names):
-        return names
-    return []
+def _text_with_includes(files: Sequence[Path]) -> str:
+    """Return the text of compose files, and that of the YAML files that they name, as in `include`."""
+    texts: dict[Path, str] = {}
+    waiting = [file.resolve() for file in files]
+    while waiting:
+        file = waiting.pop()
+        if file not in texts and file.is_file():
+            texts[file] = file.read_text(encoding="utf-8", errors="replace")
+            waiting += ((file.parent / name).resolve() for name in _NAMED_FILE.findall(texts[file]))
+    return "\n".join(texts.values())
 
 
 def _nodes_compose_file() -> str:

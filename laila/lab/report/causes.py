@@ -198,7 +198,8 @@ def _has_node(row: Record) -> bool:
 def _answering_node(why: Record) -> tuple[str, str]:
     """Return the node that is known to be involved, and what it did; two empty strings if there is none.
 
-    For a rule, that is the node that answered the first operation that its message mentions.
+    For a rule, that is the node that answered the last operation that its message mentions. The earlier
+    ones were still legal.
     """
     offender = _offender(why)
     if _has_node(offender):
@@ -206,7 +207,7 @@ def _answering_node(why: Record) -> tuple[str, str]:
         client = offender["client"]
         # An assertion inside a service has no client but the service itself.
         return node, node if client == node else f"{node} answered client {client}"
-    for row in why["rows"] if offender["key"] else ():
+    for row in sorted(why["rows"], key=lambda row: -row["start"]) if offender["key"] else ():
         if _has_node(row) and row["outcome"] == "ok":
             return row["node"], f"{row['node']} answered {row['op']} of client {row['client']}"
     return "", ""

@@ -77,6 +77,7 @@ class Promise:
         not_checked: Why the run says nothing about it, unless one of its steps goes wrong.
         is_required: Whether the run is unknown unless it has checked this promise. `promises` in a topology decides
             that instead.
+        is_left_out: Whether only the options of this run have kept it from being checked.
     """
 
     title: str
@@ -84,6 +85,7 @@ class Promise:
     steps: tuple[str, ...]
     not_checked: str = ""
     is_required: bool = True
+    is_left_out: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -273,11 +275,14 @@ class RunResult:
         others = [
             promise.title for promise in self.promises if promise.is_required and promise not in unchecked
         ]
-        if len(unchecked) == 1:
-            problem = "1 required promise was not checked. To waive it"
-        else:
-            problem = f"{len(unchecked)} required promises were not checked. To waive them"
-        return f"{problem}, write this in a topology file:\n  promises = {json.dumps(others, ensure_ascii=False)}"
+        count = (
+            "1 required promise was" if len(unchecked) == 1 else f"{len(unchecked)} required promises were"
+        )
+        if all(promise.is_left_out for promise in unchecked):
+            return f"{count} not checked. For a verdict, run the check with its default workloads and faults."
+        waiver = f"promises = {json.dumps(others, ensure_ascii=False)}"
+        pronoun = "it" if len(unchecked) == 1 else "them"
+        return f"{count} not checked. To waive {pronoun}, write this in a topology file:\n  {waiver}"
 
     @property
     def errors(self) -> str:

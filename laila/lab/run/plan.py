@@ -277,7 +277,10 @@ def _promises(topology: Topology, plan: Plan) -> tuple[Promise, ...]:
         clients = system.workloads(topology, names or system.workloads_under(topology, plan.named_kinds()))
     promises = _as_required(topology, system.promises(topology, steps, clients))
     if plan.faults == NONE:
-        return tuple(replace(one, not_checked=one.not_checked or "no fault was injected") for one in promises)
+        return tuple(
+            one if one.not_checked else replace(one, not_checked="no fault was injected", is_left_out=True)
+            for one in promises
+        )
     return promises
 
 

@@ -140,8 +140,13 @@ def _resolve_paths(table: Table, directory: Path) -> dict[str, Any]:
         files = (
             [str(path) for path in compose_file.with_override(directory.absolute() / files)] if files else []
         )
-    files = _strings(files, "`compose` must be a string or a list of strings")
-    fields["compose"] = [str((directory / file).resolve()) for file in files]
+    paths = [directory / file for file in _strings(files, "`compose` must be a string or a list of strings")]
+    found = (
+        file
+        for path in paths
+        for file in (compose_file.default_files(path) if path.is_dir() else []) or [path]
+    )
+    fields["compose"] = list(dict.fromkeys(str(file.resolve()) for file in found))
     fields["profiles"] = _strings(fields.get("profiles", ()), "`profiles` must be a list of strings")
     if "workloads" in fields:
         from laila.lab.workloads import user_code  # it loads the checkers

@@ -12,6 +12,7 @@ from typing import Any
 
 import pytest
 
+from laila.errors import LabError
 from laila.lab.drivers.compose import builds
 from laila.lab.drivers.compose import file as compose_file
 from laila.lab.drivers.docker.engine import connect, find_image
@@ -70,6 +71,20 @@ def test_a_build_changes_no_tag_of_the_user_and_removes_the_image_that_it_replac
     assert first.attrs["RootFS"] != second.attrs["RootFS"], "it is based on the lab's new build of `base`"
     assert find_image(project.client, first.id) is None
     assert [tag.partition(":")[0] for tag in project.tags()] == [builds.REPOSITORY] * 2
+
+
+def test_an_existing_image_does_not_stand_in_for_one_that_cannot_be_built(
+    project: Project, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def fail(*arguments: str) -> None:
+        raise LabError("failed to resolve source metadata for its base")
+
+    built = project.build("1")
+    for name in project.services:
+        built.tag(f"{project.name}-{name}")
+    monkeypatch.setattr(project, "compose", fail)
+    with pytest.raises(LabError, match="pull or load that base image"):
+        project.build("2")
 
 
 def test_an_image_that_need_not_be_fresh_is_the_users_own(project: Project) -> None:

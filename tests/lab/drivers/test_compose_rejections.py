@@ -11,6 +11,7 @@ import pytest
 
 from laila.errors import BadConfig
 from laila.lab.drivers.compose import exposure, rejections
+from laila.lab.drivers.compose import file as compose_file
 from laila.lab.drivers.compose.file import COMPLETED, Table, adapt, isolate, normalized
 
 SECRET = b"the secret of the cluster"
@@ -153,6 +154,22 @@ def test_the_ways_in_which_a_service_gets_a_secret(
     assert bool(found) == bool(way)
     if "build" in shop:  # a later stage of a build may leave it behind
         assert exposure.access(table, "shop", secret, SECRET, lambda: [b"an image without it"]) == ""
+
+
+def test_a_service_that_shares_the_processes_of_a_node_has_its_secret() -> None:
+    secrets = {"key": {"environment": "KEY"}}
+    table = project({"node": {"secrets": [{"source": "key"}]}, "profiler": {"pid": "service:node"}}) | {
+        "secrets": secrets
+    }
+    assert "shares the processes of node" in exposure.access(
+        table, "profiler", exposure.Source(variable="KEY"), b"", list
+    )
+
+
+def test_a_real_traefik_ignores_the_copy() -> None:
+    table = project({"shop": {"labels": {"traefik.http.routers.shop.rule": "Host(`shop.example`)"}}})
+    compose_file.hide_from_traefik(table)
+    assert table["services"]["shop"]["labels"]["traefik.enable"] == "false"
 
 
 def test_a_mounted_pipe_is_not_read(tmp_path: Path) -> None:

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from laila.lab.drivers.kubernetes import references
+from laila.lab.drivers.kubernetes import manifests, references
 from laila.lab.drivers.kubernetes.entrances import NodePort, OtherPod, blocked
 
 MOUNT = {"volumeMounts": [{"name": "files", "mountPath": "/run/laila"}]}
@@ -84,3 +84,24 @@ def test_a_policy_admits_an_application_by_its_own_labels() -> None:
     assert "the NetworkPolicy laila does not admit shop-1" in blocked(
         port, policies, {}, OtherPod("shop-1", {})
     )
+
+
+@pytest.mark.parametrize(("destination", "is_blocked"), [("db", True), ("laila", False)])
+def test_an_egress_rule_must_lead_to_the_nodes(destination: str, is_blocked: bool) -> None:
+    port = NodePort(7400, "peers", {"app": "laila"}, frozenset())
+    rule = {"to": [{"podSelector": {"matchLabels": {"app": destination}}}]}
+    spec = {"policyTypes": ["Egress"], "podSelector": {}, "egress": [rule]}
+    problem = blocked(port, [{"metadata": {"name": "strict"}, "spec": spec}], {}, OtherPod("shop-1", {}))
+    assert ("does not let shop-1 connect" in problem) is is_blocked
+
+
+def test_a_copy_takes_neither_the_hosts_nor_the_node_ports_of_the_deployment() -> None:
+    def service(name: str, number: int) -> dict[str, Any]:
+        return {"kind": "Service", "metadata": {"name": name}, "spec": {"ports": [{"nodePort": number}]}}
+
+    ingress: dict[str, Any] = {"kind": "Ingress", "spec": {"rules": [{"host": "shop.example"}, {}]}}
+    manifests.rename_hosts([ingress], "copy")
+    assert ingress["spec"]["rules"] == [{"host": "shop.example.copy.invalid"}, {"host": "copy.invalid"}]
+    services = [service("taken", 30001), service("free", 30002), service("a", 30003), service("b", 30003)]
+    manifests.move_node_ports(services, {30001, 30003})
+    assert [one["spec"]["ports"][0].get("nodePort") for one in services] == [None, 30002, 30003, 30003]

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import hashlib
 import json
-import logging
 import re
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
@@ -30,8 +29,6 @@ _OUTPUTS = ("tags", "cache_to")
 _NO_BASE_IMAGE = "failed to resolve source metadata"
 """What BuildKit says when it cannot reach the registry of a `FROM` line."""
 _BASE = re.compile(r"(?im)^\s*FROM\s+(?:--\S+\s+)*(\S+)|--from=(\S+)")
-
-log = logging.getLogger("laila.lab")
 
 
 def own_tag(service: Table) -> str:
@@ -125,27 +122,19 @@ class Builds:
             for services in self._rounds:
                 self._compose(f"build {', '.join(services)}", ["build", *services], CREATE_TIMEOUT)
         except LabError as error:
-            if _NO_BASE_IMAGE not in str(error) or not self._use_existing_images():
+            if _NO_BASE_IMAGE not in str(error):
                 raise
-            log.warning(
-                "a base image cannot be pulled, so the images are used as they are; they may be stale"
-            )
+            # The user's image may be older than its sources, so a test of it would say nothing about them.
+            raise LabError(
+                f"{error}; pull or load that base image. To test an existing image as it is, give its service "
+                "`build: !reset null` in an override file"
+            ) from error
         for image in filter(None, previous):
             with suppress(OSError):  # a container still uses it, or it is already gone
                 image.reload()
                 if not image.tags:
                     image.remove()
         self._remove_old_images()
-
-    def _use_existing_images(self) -> bool:
-        """Give the lab's tags to the user's images. Returns False, and changes nothing, if one of those is missing."""
-        images = {tag: find_image(self._client, name) for name, tag in self._tags.items()}
-        if not all(images.values()):
-            return False
-        for tag, image in images.items():
-            assert image is not None
-            image.tag(*tag.split(":"))
-        return True
 
     def _remove_old_images(self) -> None:
         for summary in self._client.api.images(name=REPOSITORY):

@@ -85,6 +85,9 @@ def access(
             if source_of(table, service, str(inside)) == secret:  # no other mount hides it
                 return f"mounts it at {inside}; {_hiding_advice(target, inside)}"
     settings = table["services"][service]
+    owner = (settings.get("pid") or "").removeprefix("service:")
+    if owner != service and owner in table["services"] and secret in dict(_mounts(table, owner)).values():
+        return f"shares the processes of {owner}, whose files it finds in /proc; remove its `pid`"
     for name, value in settings["environment"].items():
         if content and content in (value or "").encode():
             return f"has it in the variable {name}; give it a credential instead"

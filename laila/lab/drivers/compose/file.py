@@ -62,6 +62,9 @@ ENGINE_NAME = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9_.-]+")
 
 _DEFAULT_NAMES = [f"{stem}.{end}" for stem in ("compose", "docker-compose") for end in ("yml", "yaml")]
 """The names of files that compose finds by itself, in the order in which it looks for their overrides."""
+_MAIN_NAMES = ("compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml")
+"""The same names, in the order in which it looks for the files themselves."""
+_COMPOSE_FILE_SETTING = re.compile(r"""^(?:export +)?COMPOSE_FILE *= *["']?([^\s"']+)""", re.MULTILINE)
 _MAX_SECRET_BYTES = 1 << 16
 _BRIDGE_NAME = "com.docker.network.bridge.name"
 _MAX_INTERFACE_NAME = 15
@@ -122,6 +125,16 @@ def with_override(file: Path) -> list[Path]:
     """Return a file, followed by the override file that a plain `docker compose up` would add to it."""
     overrides = (file.parent / name.replace(".", ".override.") for name in _DEFAULT_NAMES)
     return [file, *[path for path in overrides if file.name in _DEFAULT_NAMES and path.is_file()][:1]]
+
+
+def default_files(folder: Path) -> list[Path]:
+    """Return the files that a plain `docker compose up` reads in a folder, by its `.env` or else by their names."""
+    dotenv = folder / ".env"
+    text = dotenv.read_text(encoding="utf-8", errors="replace") if dotenv.is_file() else ""
+    if settings := _COMPOSE_FILE_SETTING.findall(text):
+        return [folder / name for name in settings[-1].split(":")]
+    main = next((folder / name for name in _MAIN_NAMES if (folder / name).is_file()), None)
+    return [] if main is None else with_override(main)
 
 
 def directory(files: Sequence[str]) -> str:
@@ -466,6 +479,16 @@ def isolate(table: Table) -> None:
         for service in table["services"].values():
             if key in (networks := service.get("networks") or {}):
                 networks[first] = networks.pop(key)
+
+
+def hide_from_traefik(table: Table) -> None:
+    """Keep a Traefik outside the project from sending real traffic to the copy, which has the same routing labels."""
+    services = table["services"].values()
+    if any("traefik" in (service.get("image") or "") for service in services):
+        return
+    for labels in (service.get("labels") or {} for service in services):
+        if any(key.startswith("traefik.") for key in labels):
+            labels["traefik.enable"] = "false"
 
 
 def creates_source(mount: Table) -> bool:

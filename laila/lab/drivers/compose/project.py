@@ -93,7 +93,7 @@ class ComposeProject:
         Their images are built again, because one that exists may be older than its sources.
         """
         topology = self._topology
-        spared = set(topology.image_recipes)  # the lab has just brought them up to date
+        spared = set(topology.image_recipes)  # these are laila's own
         if not topology.preparation.relayed:
             if topology.system_names == topology.names and not topology.preparation.allows_stand_ins:
                 # Only a command starts those with a profile.
@@ -275,7 +275,7 @@ class ComposeProject:
             lines = (f"{name}='{value}'\n" for name, value in nodes.secret_variables.items())
             supervisor.write_whole(self._variables_file, "".join(lines))
         if project_of(topology).files:
-            engine.build_images([service.get("image") for service in table["services"].values()])
+            engine.build_missing_images([service.get("image") for service in table["services"].values()])
         else:
             engine.require_images()
         names = {service_of(topology, name): name for name in topology.all_names}
@@ -293,6 +293,7 @@ class ComposeProject:
             compose_file.detach_resources(table)
         elif topology.preparation.spares_data:
             real_directories = self._spare_data(table)
+        compose_file.hide_from_traefik(table)
         keep = bool(self._host_reference) or topology.preparation.for_command
         adapted = compose_file.adapt(table, self.name, engine.labels(), labels, publish, keep_ports=keep)
         self._add_disks(adapted, names)

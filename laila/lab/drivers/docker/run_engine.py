@@ -7,6 +7,7 @@ Another label identifies the controller's process, so that `laila lab gc` recogn
 from __future__ import annotations
 
 import importlib
+import logging
 import platform
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator
@@ -43,6 +44,9 @@ _REMOVE_OPTIONS = {"container": {"force": True, "v": True}, "network": {}, "volu
 def tmpfs_options(size_mib: int, uid: int) -> dict[str, str]:
     """Return the options of an in-memory volume of limited size that belongs to this user."""
     return {"type": "tmpfs", "device": "tmpfs", "o": f"size={size_mib}m,uid={uid},gid=0,mode=0770"}
+
+
+log = logging.getLogger("laila.lab")
 
 
 class RunEngine:
@@ -136,6 +140,18 @@ class RunEngine:
         for name, recipe in self._topology.image_recipes.items():
             if name in images:
                 self.ensure_image(recipe)
+
+    def build_missing_images(self, images: Collection[str]) -> None:
+        """Like `build_images`, but keep those that exist, because a deployment may run them. Raises LabError."""
+        for name, recipe in self._topology.image_recipes.items():
+            if name not in images:
+                continue
+            if engine.find_image(self.client, name) is None:
+                self.ensure_image(recipe)
+            elif not ImageBuilder(self.client).is_current(recipe):
+                log.warning(
+                    "%s has another build of laila than this program; `laila lab image` replaces it", name
+                )
 
     def require_images(self) -> None:
         """Raise LabError if one of the topology's images is missing and cannot be built."""

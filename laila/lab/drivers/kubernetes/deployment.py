@@ -88,7 +88,17 @@ class PodDeployment(Deployment):
     # -- applications
 
     def start_failure(self, *, allows_one_shots: bool = False) -> str:
-        return rollouts.failure(self._pods)
+        if failure := rollouts.failure(self._pods):
+            return failure
+        # The rollout of a CronJob succeeds without its credential.
+        for title, pod in () if allows_one_shots or self._driver.borrowed else self._other_pods.items():
+            volumes = [one for one in pod["spec"].get("volumes") or () if references.has_credential(one)]
+            spec = {"containers": [], "volumes": volumes}
+            for missing in missing_objects(
+                self._cluster, self._pods.namespace, spec, spec_of(self._driver.topology)
+            ):
+                return f"{title} cannot get its credential: {missing}"
+        return ""
 
     def applications(self) -> Sequence[Application]:
         """Return each container of each other workload. The system's own jobs, such as backups, are none."""
@@ -151,10 +161,29 @@ class PodDeployment(Deployment):
     def access(self, application: Application, node: str, path: str) -> str:
         container = self._cluster.api.sanitize_for_serialization(self._container(node))
         secrets = references.secrets_at(self._plain_spec(self._pods.get(node)), container, path)
-        for name, key in [one for one in secrets if self.secret(*one)] or secrets:
-            if way := references.secret_access(self._other_pods[application.key]["spec"], name, key):
+        pod = self._other_pods[application.key]["spec"]
+        contents = [words[0] for one in secrets if (words := self.secret(*one).split())]
+        copies = [one for one in secrets if self.secret(*one)] or secrets
+        for name, key in [*copies, *self._secrets_with(contents)]:
+            if way := references.secret_access(pod, name, key):
                 return f"{way}; give it a credential instead"
+        for name, value in application.environment.items():
+            if any(content in value for content in contents):
+                return f"has it in the variable {name}; give it a credential instead"
+        for source in nested(pod.get("volumes"), "configMap"):
+            name = source["configMap"]["name"]
+            if any(content in value for value in self._config_map(name).values() for content in contents):
+                return f"mounts the ConfigMap {name}, which has it; give it a credential instead"
         return ""
+
+    def _secrets_with(self, contents: Sequence[str]) -> Iterator[tuple[str, str]]:
+        """Yield the name and the key of each Secret that contains one of these texts."""
+        if not contents or self._pods.denied([("list", "", "secrets")]):
+            return
+        for secret in self._list("Secrets", self._cluster.core.list_namespaced_secret):
+            for key, value in (secret.get("data") or {}).items():
+                if any(content.encode() in base64.b64decode(value or "") for content in contents):
+                    yield secret["metadata"]["name"], key
 
     def entrance_of(self, application: Application, ports: Mapping[str, int]) -> Entrance:
         """The lab's pod has only the labels that the policies ask for, so that no Service of the user's selects it."""

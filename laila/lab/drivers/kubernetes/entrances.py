@@ -99,7 +99,7 @@ def past_policies(
         elif not is_own(labels := _satisfying(peer.get("podSelector")), port.labels):
             admitted.append(labels)
     if admitted:
-        return _leaving(entrance, admitted[0], port, policies, others)
+        return _leaving(entrance, admitted[0], port, policies, namespace, others)
     if elsewhere:
         reason = f"the NetworkPolicy {_names(guards)} admits them only from outside the namespace"
         return replace(entrance, not_checked=reason)
@@ -118,7 +118,7 @@ def blocked(port: NodePort, policies: Sequence[Object], namespace: Mapping[str, 
     if guards and not is_admitted:
         return f"the NetworkPolicy {_names(guards)} does not admit {pod.name} to port {port.number}; label its pods"
     guards = _selecting(policies, "Egress", pod.labels)
-    if guards and not _lets_out(guards, port):
+    if guards and not _lets_out(guards, port, namespace):
         return _no_egress(guards, pod, port)
     return ""
 
@@ -135,17 +135,18 @@ def _leaving(
     labels: Mapping[str, str],
     port: NodePort,
     policies: Sequence[Object],
+    namespace: Mapping[str, str],
     others: Sequence[OtherPod],
 ) -> Entrance:
     """Place the application's pod, which the policies must also let out. A real one shows which labels it has."""
     origin = f"a pod with the label {_written(labels)}" if labels else "a pod of its own"
     guards = _selecting(policies, "Egress", labels)
-    is_let_out = not guards or _lets_out(guards, port)
+    is_let_out = not guards or _lets_out(guards, port, namespace)
     real = [pod for pod in others if labels and labels.items() <= pod.labels.items()]
     real = [pod for pod in real if not is_own(pod.labels, port.labels)]
     if not is_let_out and real:
         labels = {key: value for key, value in real[0].labels.items() if not _OF_CONTROLLERS.search(key)}
-        if not _lets_out(guards := _selecting(policies, "Egress", labels), port):
+        if not _lets_out(guards := _selecting(policies, "Egress", labels), port, namespace):
             return replace(entrance, problem=entrance.problem or _no_egress(guards, real[0], port))
         origin = f"a pod with the labels of {real[0].name}"
     elif not is_let_out and not entrance.problem:
@@ -163,9 +164,15 @@ def _selecting(policies: Sequence[Object], direction: str, labels: Mapping[str, 
     ]
 
 
-def _lets_out(policies: Sequence[Object], port: NodePort) -> bool:
-    rules = (rule for policy in policies for rule in policy["spec"].get("egress") or ())
-    return any(_covers(item, port) for rule in rules for item in rule.get("ports") or [{}])
+def _lets_out(policies: Sequence[Object], port: NodePort, namespace: Mapping[str, str]) -> bool:
+    """Whether a rule allows connections to the nodes. An `ipBlock` is taken to include their addresses."""
+    return any(
+        matches(peer.get("namespaceSelector"), namespace) and matches(peer.get("podSelector"), port.labels)
+        for policy in policies
+        for rule in policy["spec"].get("egress") or ()
+        if any(_covers(item, port) for item in rule.get("ports") or [{}])
+        for peer in rule.get("to") or [{}]
+    )
 
 
 def _names(policies: Sequence[Object]) -> str:

@@ -9,7 +9,7 @@ import os
 import re
 import shutil
 import tempfile
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -186,6 +186,10 @@ def _pod_labels(workload: Object) -> dict[str, str]:
         return dict(workload["spec"]["template"]["metadata"]["labels"])
 
 
+def has_labels_of(workload: Object, labels: Mapping[str, str]) -> bool:
+    return _pod_labels(workload).items() <= labels.items()
+
+
 def _described(workload: Object) -> str:
     labels = ",".join(f"{key}={value}" for key, value in _pod_labels(workload).items())
     with _reading(workload["kind"]):
@@ -334,3 +338,32 @@ def move(objects: Sequence[Object], namespace: str) -> None:
                 labels = peer["namespaceSelector"].get("matchLabels") or {}
                 if labels.get(NAMESPACE_NAME) == old:
                     labels[NAMESPACE_NAME] = namespace
+
+
+def rename_hosts(objects: Sequence[Object], namespace: str) -> None:
+    """Give the routes of a copy host names that do not exist, so that a shared controller sends it no real traffic."""
+
+    def renamed(host: str) -> str:
+        return f"{host}.{namespace}.invalid".removeprefix(".")
+
+    for resource in objects:
+        spec = resource.get("spec") or {}
+        if resource["kind"] == "Ingress":
+            for rule in spec.get("rules") or ():
+                rule["host"] = renamed(rule.get("host", ""))
+            for certificate in spec.get("tls") or ():
+                certificate["hosts"] = list(map(renamed, certificate.get("hosts") or [""]))
+        elif resource["kind"] in ("HTTPRoute", "GRPCRoute", "TLSRoute"):
+            spec["hostnames"] = list(map(renamed, spec.get("hostnames") or [""]))
+
+
+def move_node_ports(objects: Sequence[Object], taken: Collection[int]) -> None:
+    """Let the cluster choose node ports in place of taken ones. One that two Services ask for still conflicts."""
+    users: dict[int, list[tuple[str, Object]]] = {}
+    for service in (resource for resource in objects if resource["kind"] == "Service"):
+        for port in nested(service, "nodePort"):
+            users.setdefault(port["nodePort"], []).append((service["metadata"].get("name"), port))
+    for number, ports in users.items():
+        if number in taken and len({name for name, _ in ports}) == 1:
+            for _, port in ports:
+                del port["nodePort"]

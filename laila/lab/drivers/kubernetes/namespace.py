@@ -16,7 +16,7 @@ from laila.errors import BadConfig, LabError
 from laila.lab.drivers import launch, run_registry
 from laila.lab.drivers.base import Driver, record
 from laila.lab.drivers.deployment import REAL_STORAGE_OPTION, note_written, uses_real_storage
-from laila.lab.drivers.kubernetes import manifests
+from laila.lab.drivers.kubernetes import manifests, pod_status, references
 from laila.lab.drivers.kubernetes.cluster import Cluster, spec_of
 from laila.lab.drivers.kubernetes.manifests import ClusterTools, Object
 from laila.lab.drivers.kubernetes.storage import ClusterStorage, missing_objects
@@ -29,6 +29,7 @@ HOME = "laila.lab/home"
 """The annotation with the id of the run's registry. Labels do not allow such values, nor those of CONTROLLER."""
 ENFORCE = "pod-security.kubernetes.io/enforce"
 REMOVAL_TIMEOUT = 120.0
+_RELEASE_TIMEOUT = 120.0
 _DEFINITION = "CustomResourceDefinition"
 _RELEASE_NAMESPACE = "meta.helm.sh/release-namespace"
 
@@ -80,9 +81,9 @@ class RunNamespace:
         self._create(own.get("labels") or {}, own.get("annotations") or {})
         new = self._claim_cluster_objects(plain + of_chart)
         for secret in secrets:
-            create = self._cluster.core.create_namespaced_secret
+            request = self._cluster.core.create_namespaced_secret
             self._cluster.request(
-                f"create the Secret {secret['metadata']['name']}", create, self._name, secret
+                f"create the Secret {secret['metadata']['name']}", request, self._name, secret
             )
         definitions = [
             resource for resource in plain if resource["kind"] == _DEFINITION and _reference(resource) in new
@@ -90,15 +91,44 @@ class RunNamespace:
         tools.kubectl(definitions, "create")
         tools.kubectl(definitions, "wait", "--for=condition=Established")
         others = [resource for resource in plain if resource["kind"] != _DEFINITION]
-        tools.kubectl(others, "create", "--save-config", "--namespace", self._name)
+        manifests.rename_hosts(others, self._name)
+        manifests.move_node_ports(others, self._taken_node_ports(others))
+        impatient = _impatient(others, secrets) if spec.chart else []
+        create = ("create", "--save-config", "--namespace", self._name)
+        tools.kubectl([resource for resource in others if resource not in impatient], *create)
         if spec.chart:
             tools.helm("install", spec, self._name, f"--timeout={manifests.INSTALL_TIMEOUT}s")
+        if impatient:
+            wait_until(lambda: self._has_settled(of_chart), _RELEASE_TIMEOUT, interval=0.5)
+            tools.kubectl(impatient, *create)
         record(
             self._driver,
             cluster_uids=[resource["metadata"]["uid"] for resource in self._own_objects().values()],
         )
         self._suspend_cron_jobs(plain + of_chart)
         self._require_references(plain + of_chart)
+
+    def _has_settled(self, of_chart: Sequence[Object]) -> bool:
+        """Whether the chart's pods are ready, or one of them is failing. The wait for the nodes then says why."""
+        pods = self._cluster.request("list pods", self._cluster.core.list_namespaced_pod, self._name).items
+        for workload in (one for one in of_chart if one["kind"] in ("StatefulSet", "Deployment")):
+            own = [pod for pod in pods if manifests.has_labels_of(workload, pod.metadata.labels or {})]
+            if any(status.restart_count for pod in own for status in pod_status.statuses(pod)):
+                return True
+            if sum(map(pod_status.is_ready, own)) < workload["spec"].get("replicas", 1):
+                return any(map(pod_status.start_failure, own))
+        return True
+
+    def _taken_node_ports(self, objects: Sequence[Object]) -> set[int]:
+        """Return the node ports that the cluster's Services have, if these objects ask for any."""
+        if not any(manifests.nested(objects, "nodePort")):
+            return set()
+        with contextlib.suppress(LabError):  # the user may not list them
+            services = self._cluster.request(
+                "list Services", self._cluster.core.list_service_for_all_namespaces
+            )
+            return {port.node_port for service in services.items for port in service.spec.ports or ()}
+        return set()
 
     def _require_own_storage(self, objects: Sequence[Object]) -> None:
         outliving = ClusterStorage(self._cluster).outliving(objects)
@@ -216,18 +246,18 @@ class RunNamespace:
         are deleted with it.
         """
         scopes = self._cluster_kinds({resource["apiVersion"] for resource in objects})
-        references = [
+        named = [
             _reference(resource)
             for resource in objects
             if (resource["apiVersion"], resource["kind"]) in scopes
         ]
-        existing = self._existing(references)
+        existing = self._existing(named)
         if taken := [reference for reference in existing if not reference.startswith(_DEFINITION.lower())]:
             raise BadConfig(
                 f"the cluster already has {', '.join(taken)}, which the lab does not take over: leave it out or "
                 "rename it, or run `laila lab gc` if an earlier run has left it"
             )
-        new = [reference for reference in references if reference not in existing]
+        new = [reference for reference in named if reference not in existing]
         record(self._driver, cluster_objects=new)
         return new
 
@@ -240,8 +270,8 @@ class RunNamespace:
             kinds |= {(version, resource["kind"]) for resource in resources if not resource["namespaced"]}
         return kinds
 
-    def _existing(self, references: Sequence[str]) -> dict[str, Object]:
-        return {_reference(resource): resource for resource in self._get(*references)} if references else {}
+    def _existing(self, names: Sequence[str]) -> dict[str, Object]:
+        return {_reference(resource): resource for resource in self._get(*names)} if names else {}
 
     def _get(self, *arguments: str) -> list[Object]:
         text = self._tools.run("kubectl", "get", "--ignore-not-found", "--output=json", *arguments)
@@ -332,6 +362,20 @@ class RunNamespace:
             namespace is not None
             and (namespace.metadata.labels or {}).get(RUN_LABEL) == self._driver.run.run_id
         )
+
+
+def _impatient(objects: Sequence[Object], secrets: Sequence[Object]) -> list[Object]:
+    """Return the workloads that use a Secret of the chart, and would give up while they wait for its pods.
+
+    Their user installs the chart first. All other objects come before it here, because its pods may need them.
+    """
+    defined = {one["metadata"].get("name") for one in (*objects, *secrets) if one["kind"] == "Secret"}
+    return [
+        resource
+        for resource in objects
+        if resource["kind"] in ("Job", "Pod") or "progressDeadlineSeconds" in (resource.get("spec") or {})
+        if references.secret_names(resource) - defined
+    ]
 
 
 def _is_built_in(resource: Object) -> bool:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import PurePosixPath
 
-from laila.lab.drivers.kubernetes.manifests import Object
+from laila.lab.drivers.kubernetes.manifests import Object, nested
 
 
 def environment(container: Object, config_map: Callable[[str], Mapping[str, str]]) -> dict[str, str]:
@@ -51,6 +51,19 @@ def mounted_secrets(pod: Object, container: Object) -> list[str]:
     return [
         name for mount in container.get("volumeMounts") or () for name, _ in _secrets_of(pod, mount["name"])
     ]
+
+
+def has_credential(volume: Object) -> bool:
+    """Whether a volume has a Secret that is named like one of the chart's credentials."""
+    return any("credential" in name for name, _ in _secrets_of({"volumes": [volume]}, volume["name"]))
+
+
+def secret_names(resource: Object) -> set[str]:
+    """Return the names of the Secrets that the pods of a workload use, in volumes or in variables."""
+    names = {source["secretName"] for source in nested(resource, "secretName")}
+    for key in ("secret", "secretRef", "secretKeyRef"):
+        names |= {one[key].get("name") for one in nested(resource, key) if isinstance(one[key], dict)}
+    return names - {None}
 
 
 def secret_access(pod: Object, name: str, key: str) -> str:

@@ -36,6 +36,10 @@ class _Unready:
     """That pod, if it exists."""
     ready: int = 0
     """The number of its pods that are ready."""
+    is_at_work: bool = False
+    """Whether it is a Job that is merely running. It may yet fail, but it may also take its time."""
+    is_overdue: bool = False
+    """Whether the cluster says that it has exceeded its `progressDeadlineSeconds`."""
 
     @property
     def title(self) -> str:
@@ -67,12 +71,18 @@ def failure(pods: NodePods) -> str:
     while True:
         stopwatch.next_round()
         jobs = _list(pods, "Job", pods.cluster.batch.list_namespaced_job)
-        if failed := next(_failed_jobs(jobs), ""):
+        if failed := next(_failed_jobs(pods, jobs), ""):
             return failed
-        unready = [*_unready(pods, stopwatch), *_struggling_jobs(pods, jobs)]
+        unready = [*_unready(pods, stopwatch), *_unfinished_jobs(pods, jobs)]
         now = time.monotonic()
-        for one in unready:
+        for one in unready.copy():
             waited = now - since.setdefault((one.title, one.ready), now)
+            if one.is_overdue:
+                return f"{one.title} has exceeded its progress deadline: {_cause(pods, one.name, one.pod)}"
+            if one.is_at_work:
+                if waited > READY_TIMEOUT:
+                    unready.remove(one)
+                continue
             is_stuck = pod_status.start_failure(one.pod) and stopwatch.seen_for(one.title) > FAILURE_TIMEOUT
             if is_stuck or waited > _patience(one.pod):
                 return f"{one.title} did not become ready within {waited:.0f} s: {_cause(pods, one.name, one.pod)}"
@@ -91,20 +101,23 @@ def _list(pods: NodePods, kind: str, request: Any) -> list[Any]:
     return list(listed.items)
 
 
-def _struggling_jobs(pods: NodePods, jobs: Sequence[Any]) -> Iterator[_Unready]:
-    """Yield the Jobs that cannot start a pod, or are retrying. One that is merely at work may take its time."""
+def _unfinished_jobs(pods: NodePods, jobs: Sequence[Any]) -> Iterator[_Unready]:
     for job in (job for job in jobs if not job.status.succeeded and not job.spec.suspend):
-        own = [pod for pod in pods.all() if workload_of(pod) == f"job/{job.metadata.name}"]
+        own = pods.of_workload(f"job/{job.metadata.name}")
         has_restarted = any(status.restart_count for pod in own for status in pod_status.statuses(pod))
-        if job.status.failed or has_restarted or all(pod.status.phase == "Pending" for pod in own):
-            yield _Unready("Job", job.metadata.name, own[-1] if own else None)
+        is_struggling = (
+            job.status.failed or has_restarted or all(pod.status.phase == "Pending" for pod in own)
+        )
+        yield _Unready("Job", job.metadata.name, own[-1] if own else None, is_at_work=not is_struggling)
 
 
-def _failed_jobs(jobs: Sequence[Any]) -> Iterator[str]:
+def _failed_jobs(pods: NodePods, jobs: Sequence[Any]) -> Iterator[str]:
     for job in jobs:
         for condition in job.status.conditions or ():
             if condition.type == "Failed" and condition.status == "True":
-                yield f"the Job {job.metadata.name} has failed: {condition.message}"
+                own = pods.of_workload(f"job/{job.metadata.name}")
+                output = _last_output(pods, own[-1] if own else None)
+                yield f"the Job {job.metadata.name} has failed: {condition.message}{output}"
 
 
 def _unready(pods: NodePods, stopwatch: _Stopwatch) -> Iterator[_Unready]:
@@ -113,9 +126,12 @@ def _unready(pods: NodePods, stopwatch: _Stopwatch) -> Iterator[_Unready]:
         "Deployment": apps.list_namespaced_deployment,
         "StatefulSet": apps.list_namespaced_stateful_set,
         "DaemonSet": apps.list_namespaced_daemon_set,
+        "ReplicaSet": apps.list_namespaced_replica_set,
     }
     for kind, request in requests.items():
         for workload in _list(pods, kind, request):
+            if kind == "ReplicaSet" and workload.metadata.owner_references:  # its Deployment is judged
+                continue
             name = workload.metadata.name
             wanted = (
                 workload.status.desired_number_scheduled if kind == "DaemonSet" else workload.spec.replicas
@@ -125,7 +141,9 @@ def _unready(pods: NodePods, stopwatch: _Stopwatch) -> Iterator[_Unready]:
             waiting = [pod for pod in down if not pod_status.is_ending(pod)]
             ready = len(own) - len(down)
             if ready < wanted or not workload.status.observed_generation:
-                yield _Unready(kind, name, next(iter(waiting), None), ready)
+                reasons = [condition.reason for condition in workload.status.conditions or ()]
+                is_overdue = "ProgressDeadlineExceeded" in reasons
+                yield _Unready(kind, name, next(iter(waiting), None), ready, is_overdue=is_overdue)
     for pod in pods.all():
         if not workload_of(pod) and not _is_up(pod, stopwatch) and pod.status.phase != "Succeeded":
             yield _Unready("pod", pod.metadata.name, pod)

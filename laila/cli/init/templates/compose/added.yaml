@@ -1,7 +1,7 @@
 # Adds laila to your services:
 #
 #   @COMPOSE@ up
-include: [@EXAMPLE_FILE@] # without the example service: [laila-cluster/compose.yaml]
+include: [@EXAMPLE_FILE@] # without the example service: [@NODES_FILE@]
 
 # To connect a service of yours, name it here. Its other settings stay as they are in your files.
 #
