@@ -89,6 +89,7 @@ services:
     secrets: [{source: laila_write_credential, target: laila_secret}] # or laila_read_credential
     security_opt: ["no-new-privileges:true"]
     environment:
+      LAILA_STORE: laila://node1:7400,node2:7400,node3:7400/cluster/app # for laila.connect()
       LAILA_SECRET_FILE: /run/secrets/laila_secret
       LAILA_STATE_DIR: /tmp/state
 

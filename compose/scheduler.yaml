@@ -24,6 +24,6 @@ services:
     cap_drop: [ALL]
     security_opt: ["no-new-privileges:true"]
     environment:
-      LAILA_LOCKS: ${LAILA_LOCKS:-laila://node1:7400,node2:7400,node3:7400/cluster}
+      LAILA_STORE: ${STORAGE:-laila://node1:7400,node2:7400,node3:7400/cluster}
       LAILA_SECRET_FILE: /run/secrets/laila_secret
       LAILA_STATE_DIR: /tmp/state

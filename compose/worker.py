@@ -3,7 +3,7 @@
 Run any number of copies, with workers.yaml or k8s/examples/workers.yaml. If one dies, another repeats its task. Each
 exits with status 0 once all tasks have a result. They read these variables:
 
-    STORAGE             a shared directory, laila://HOST:PORT/cluster, postgresql://… or s3://…
+    LAILA_STORE         laila://HOST:PORT/cluster, postgresql://…, s3://…, or a shared directory
     LAILA_SECRET_FILE   the file with the cluster's read-write credential
     TASKS               the number of tasks (100)
     EXPIRY              the seconds after which a silent worker's task is taken over (30)
@@ -14,9 +14,9 @@ import socket
 import sys
 import time
 
-from laila import DistributedAgent
+import laila
 
-STORAGE = os.environ["STORAGE"]
+STORE = os.environ["LAILA_STORE"]
 TASKS = [f"image-{number}" for number in range(int(os.environ.get("TASKS", "100")))]
 EXPIRY = float(os.environ.get("EXPIRY", "30"))
 
@@ -27,8 +27,14 @@ def work(task):
     return {"output": task.upper()}  # it is signed and stored, so the job needs no checkpoint of its own
 
 
+def new_worker():
+    if "://" not in STORE:  # a directory needs no connection
+        return laila.DistributedAgent(f"{socket.gethostname()}-{os.getpid()}", STORE, expiry=EXPIRY)
+    return laila.connect().agent(expiry=EXPIRY)
+
+
 if __name__ == "__main__":
-    with DistributedAgent(f"{socket.gethostname()}-{os.getpid()}", STORAGE, expiry=EXPIRY) as worker:
+    with new_worker() as worker:
         summary = worker.run(work, TASKS)  # SIGTERM frees the task, and ends the program with status 143
     if summary.failed:
         sys.exit(f"gave up on {summary.failed} tasks")  # the log has the command that lists their failures

@@ -22,7 +22,7 @@ services:
       - ./worker.py:/app/worker.py:ro
       - shared:/mnt/shared # stays empty unless STORAGE is in it
     environment:
-      STORAGE: ${STORAGE:-laila://node1:7400,node2:7400,node3:7400/cluster}
+      LAILA_STORE: ${STORAGE:-laila://node1:7400,node2:7400,node3:7400/cluster}
       TASKS: ${TASKS:-100}
       EXPIRY: ${EXPIRY:-30}
       LAILA_SECRET_FILE: /run/secrets/laila_secret

@@ -9,7 +9,8 @@ Wrap a value in an entry, `memorize` it in a pool, and `remember` it by its id o
     >>> laila.remember(nickname="greeting").data
     {'message': 'hello'}
 
-To work on another process's memory, call `laila.listen` there and `laila.add_peer` here, and pass `policy=`.
+An application gets the entries, locks, artifacts and tasks of a cluster from `laila.connect`. To work on another
+process's memory, call `laila.listen` there and `laila.add_peer` here, and pass `policy=`.
 
 See docs/index.md and `laila --help` for more.
 """
@@ -39,6 +40,7 @@ _MODULES = {
     "watch_async",
     "peering.transport.tcp": "Listener",
     "replication.pool": "ReplicatedPool",
+    "connection": "Connection connect",
     "agents": "DistributedAgent",
     "stores.replicated.store": "ReplicatedStore",
     "stores.shared": "SharedArtifactStore",
@@ -74,6 +76,8 @@ if TYPE_CHECKING:  # for type checkers, `name as name` makes a name public
 
     from laila.agents import DistributedAgent as DistributedAgent
     from laila.codec import register as register
+    from laila.connection import Connection as Connection
+    from laila.connection import connect as connect
     from laila.errors import LailaError as LailaError
     from laila.macros import data as data
     from laila.macros import runtime as runtime

@@ -29,7 +29,7 @@ from tests.support.memory_disk import memory_directory
 if TYPE_CHECKING:
     from tests.support.browser import Browser
 
-pytest_plugins = ["tests.support.mounts", "tests.support.scheduling"]
+pytest_plugins = ["tests.support.applications", "tests.support.mounts", "tests.support.scheduling"]
 if Path("/proc/self").exists():  # psutil does not work in the imitation of macOS
     pytest_plugins += ["tests.support.leaks", "tests.support.stalls"]
 pytest.register_assert_rewrite(

@@ -3,7 +3,7 @@
 #   kubectl create configmap workers --from-file=compose/worker.py
 #   sed "s|laila-node:dev|$IMAGE:$TAG|" k8s/examples/workers.yaml | kubectl apply -f -
 #
-# With the topology `shared-volume`, set STORAGE to /mnt/shared/jobs, and uncomment the two lines for that volume.
+# With the topology `shared-volume`, set LAILA_STORE to /mnt/shared/jobs, and uncomment the two lines for that volume.
 apiVersion: batch/v1
 kind: Job
 metadata:
@@ -31,7 +31,7 @@ spec:
           command: [python3, /app/worker.py]
           workingDir: /tmp
           env:
-            - {name: STORAGE, value: "laila://laila:7400/cluster"}
+            - {name: LAILA_STORE, value: "laila://laila:7400/cluster"}
             - {name: TASKS, value: "100"}
             - {name: LAILA_SECRET_FILE, value: /run/secrets/laila/secret}
             - {name: LAILA_ALSO_ACCEPT, value: /run/secrets/laila/also-accept}

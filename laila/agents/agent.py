@@ -59,10 +59,10 @@ from laila.system.clock import SYSTEM, Clock
 from laila.system.files.volume_verdict import VolumeGuard
 from laila.system.forks import unlocked_in_child
 from laila.system.identity import Identity
-from laila.system.keyring import Secret, cluster_keyring
+from laila.system.keyring import Secret
 from laila.system.name_rules import check_name
 from laila.system.servers.interrupts import clean_up
-from laila.tables.opening import Storage, directory_of
+from laila.tables.opening import Storage, directory_of, identity_for, secret_for
 
 if TYPE_CHECKING:
     from laila.locks import LockService
@@ -131,9 +131,8 @@ class DistributedAgent(AgentDirectory):
 
     Args:
         agent_id: This agent's name.
-        shared_path: The directory that the agents share, which is created if it is missing. Or a pool, or its address:
-            `postgresql://…`, `s3://…`, or `laila://node1:7400,node2:7400/cluster` for the pool of nodes. With
-            `/cluster/shop`, the application "shop" has its own artifacts and tasks in that pool.
+        shared_path: The directory that the agents share, which is created if it is missing. Or a `Connection`, an
+            address that `laila.connect` takes, or a pool. Those are contacted by the first call, which waits for them.
         identity: The key that signs this agent's files. Defaults to the identity of this node or user.
         trust: The keys to trust besides this agent's own. Defaults to every node that has the cluster's secret.
         secret: The cluster's secret. Defaults to the content of the file named by LAILA_SECRET_FILE.
@@ -180,10 +179,14 @@ class DistributedAgent(AgentDirectory):
         self.max_attempts = max_attempts
         self._closed = False
         self._call = _Call()
-        secret = cluster_keyring(secret)
+        secret = secret_for(shared_path, secret)
         self._needs_certificate = secret is not None and trust is None and not isinstance(identity, Signer)
         if not isinstance(identity, Signer):
-            identity = Signer.of(identity or default_identity(), secret, agent_id=agent_id_of(agent_id))
+            identity = Signer.of(
+                identity or identity_for(shared_path) or default_identity(),
+                secret,
+                agent_id=agent_id_of(agent_id),
+            )
         trust = (trust or TrustSet(secret=secret)).with_keys(identity)
         directory_of(shared_path, locks)
         super().__init__(shared_path, trust, secret=secret, clock=clock, create=True)

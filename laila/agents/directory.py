@@ -27,9 +27,9 @@ from laila.errors import (
 from laila.locks.callers import in_thread
 from laila.system.clock import SYSTEM, Clock
 from laila.system.closable import Closable
-from laila.system.keyring import Secret, cluster_keyring
+from laila.system.keyring import Secret
 from laila.system.name_rules import check_name
-from laila.tables.opening import Storage, directory_of, open_table, table_opener
+from laila.tables.opening import Storage, directory_of, open_table, secret_for, table_opener
 
 MAX_WAIT = 60.0
 _MAX_WAITING_THREADS = 64
@@ -314,7 +314,7 @@ def _open_storage(
         return VolumeStorage(AgentFiles(path, trust, create=create), clock)
     from laila.agents.on_pool import PoolStorage  # agents on a directory need no pools
 
-    secret = cluster_keyring(secret)
-    return PoolStorage(
-        open_table(shared_path, secret, create=create), trust, clock, table_opener(shared_path, secret)
-    )
+    secret = secret_for(shared_path, secret)
+    # An agent may start before its storage.
+    table = open_table(shared_path, secret, lazily=create, create=create)
+    return PoolStorage(table, trust, clock, table_opener(shared_path, secret))

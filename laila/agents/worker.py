@@ -494,7 +494,7 @@ class Worker:
             pause = min(2 * pause, _MAX_PAUSE)
 
     def _is_outage(self, error: LailaError) -> bool:
-        from laila.tables.retrying_table import is_transient  # a worker on a directory needs no pools
+        from laila.pools.backend import is_transient  # a worker on a directory needs no pools
 
         if isinstance(error, StorageError) and error.retryable and error.reason != "EACCES":
             # A full or read-only disk is a mistake in the settings at first, and later something to wait for.

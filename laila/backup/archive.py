@@ -47,9 +47,8 @@ from laila.artifacts.trust import raw_key
 from laila.codec import Buffer, Encoded
 from laila.errors import BadValue, Corrupt, UntrustedSigner
 from laila.pools import record_format
-from laila.replication.addresses import is_application_name
 from laila.system import buffers
-from laila.system.name_rules import is_name
+from laila.system.name_rules import is_application_name, is_name
 
 OnProgress = Callable[[int, int | None, int], None]
 """Called with the number of finished names, their total if it is known, and the bytes so far."""
@@ -120,6 +119,8 @@ class BackupSummary:
     """The names that the store had, but that were untrusted, damaged or too large, each with the reason."""
     notes: list[str] = field(default_factory=list)
     """What else a user must know about the extent of the backup."""
+    applications: list[str] = field(default_factory=list)
+    """The applications that have artifacts, tasks or entries in it."""
 
     @property
     def names(self) -> int:
@@ -321,6 +322,8 @@ class VerifiedBackup(BackupReader):
         self.artifact_digests: dict[str, dict[str, bytes]] = {"": {}}
         """The digest of each artifact, by application and name. It has every application, even without artifacts."""
         self.summary = self.verify(trust, progress)
+        for application in filter(is_application_name, self.summary.applications):
+            self.artifact_digests.setdefault(application, {})
 
     def _read_versions(self, progress: OnProgress) -> tuple[bytes, bytes]:
         while True:

@@ -35,9 +35,17 @@ from laila.errors import (
     UntrustedSigner,
 )
 from laila.pools.backend import Backend, Tagged
-from laila.pools.ids import EXPIRY, LOCK, MEMBERS, TABLE_ROW
+from laila.pools.ids import (
+    APPLICATION_ENTRY,
+    EXPIRY,
+    LOCK,
+    MEMBERS,
+    TABLE_ROW,
+    application_entry,
+    split_application_entry,
+)
 from laila.pools.table import with_tags
-from laila.system.name_rules import check_name
+from laila.system.name_rules import check_name, is_application_name
 
 MAX_PASSES = 5
 """How often a pool without snapshots is searched for entries that have changed during the backup."""
@@ -48,7 +56,7 @@ _PAGE = 1000
 
 def is_entry(key: str) -> bool:
     """Return whether a pool's record belongs to the entries in a backup."""
-    return not key.endswith(NO_ENTRIES)
+    return not key.removesuffix(APPLICATION_ENTRY).endswith(NO_ENTRIES)
 
 
 class Dump:
@@ -93,6 +101,7 @@ class Dump:
             self.summary.missing[full_name] = "it is not a valid artifact"
         else:
             self._writer.add_artifact(full_name, artifact)
+            self.note_application(application)
         self._report()
 
     def add_task(
@@ -111,12 +120,19 @@ class Dump:
             for record in trusted.records:
                 self._writer.add_signer(record.file.signer, record.file.certificate)
             self.summary.tasks += 1
+            self.note_application(application)
         self._report()
 
     def add_entry(self, key: str, record: Encoded, revision: int = 0) -> None:
         self._writer.add_entry(key.encode(), record, revision)
         self.summary.entries += 1
+        self.note_application(split_application_entry(key)[0])
         self._report()
+
+    def note_application(self, application: str) -> None:
+        """List an application in the summary. "" is none."""
+        if application not in self.summary.applications and is_application_name(application):
+            self.summary.applications.append(application)
 
     def add_small_entries(self, entries: list[tuple[bytes, bytes]]) -> None:
         """Add keys and their records as replicas store them. A call for each would take most of a backup's time."""
@@ -142,19 +158,22 @@ class Dump:
         """
         records = with_tags(backend)
         saved: dict[str, str] = {}
-        manifests: list[str] | None = None
+        manifests: list[tuple[str, str]] | None = None
         for _ in range(MAX_PASSES):
             before = saved.copy()
             keys = sorted({*filter(is_entry, backend.keys()), *saved})
             if manifests is None:
-                manifests = [key.removesuffix(MEMBERS) for key in keys if key.endswith(MEMBERS)]
+                manifests = [
+                    split for split in map(split_application_entry, keys) if split[1].endswith(MEMBERS)
+                ]
             for start in range(0, len(keys), _PAGE):
                 self._add_changes(records, keys[start : start + _PAGE], saved)
             if saved == before:
                 return
         # A manifest that was the same throughout the last pass has kept its members. A removed one needs none.
-        for name in manifests or ():
-            own = [key for key in (name, name + MEMBERS) if key in saved]
+        for application, pointer in manifests or ():
+            name = application_entry(application, pointer.removesuffix(MEMBERS))
+            own = [key for key in (name, application_entry(application, pointer)) if key in saved]
             if any(tags := records.tags(own)) and tags != list(map(before.get, own)):
                 self.summary.missing[f"entry:{name}"] = UNSETTLED
         self.summary.notes.append(

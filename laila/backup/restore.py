@@ -36,11 +36,20 @@ from laila.backup.task_records import IntactRecord, TaskRecords
 from laila.codec import Encoded
 from laila.errors import ArtifactError, Busy, ConditionFailed, UntrustedSigner
 from laila.pools.base import Pool
-from laila.pools.ids import INDEX, NAMED_ID, NAMED_VERSION, split_reference
+from laila.pools.ids import (
+    APPLICATION_ENTRY,
+    INDEX,
+    NAMED_ID,
+    NAMED_VERSION,
+    application_entry,
+    split_application_entry,
+    split_reference,
+)
 from laila.stores import rows
 from laila.system.buffers import same
 from laila.system.clock import SYSTEM
 from laila.system.keyring import Keyring
+from laila.system.name_rules import is_application_name
 
 OnConflict = Literal["fail", "keep", "overwrite"]
 _MAX_ATTEMPTS = 100
@@ -251,15 +260,22 @@ class _Restore:
                     for key, record in batch
                     if self._tally.takes(self._entries.get(key), record.nbytes)
                 ]
-                # Keeping or replacing an index would hide the other side's versions, so both are merged.
-                keys = [
-                    key for key, _ in items if self._entries.get(split_reference(key)[0] + INDEX) is False
-                ]
-                pool.index.include(keys)
-                pool.put_many([item for item in items if item[0] not in self._entries], replace=False)
-                pool.put_many(
-                    [item for item in items if item[0] in self._entries and not item[0].endswith(INDEX)]
-                )
+                for application, own_items in _by_application(items).items():
+                    self._write_batch(pool, application, own_items)
+
+    def _write_batch(self, whole: Pool, application: str, items: list[tuple[str, Encoded]]) -> None:
+        """Write the entries of one application through its own pool, which keeps their indexes and their expiry."""
+
+        def compared(key: str) -> bool | None:
+            return self._entries.get(application_entry(application, key))
+
+        pool = whole.application(application) if application else whole
+        # Keeping or replacing an index would hide the other side's versions, so both are merged.
+        pool.index.include([key for key, _ in items if compared(split_reference(key)[0] + INDEX) is False])
+        pool.put_many([item for item in items if compared(item[0]) is None], replace=False)
+        pool.put_many(
+            [item for item in items if compared(item[0]) is not None and not item[0].endswith(INDEX)]
+        )
 
     def _additions(self) -> list[str]:
         """Return the artifacts that will get the backup's own file."""
@@ -304,10 +320,21 @@ class _Restore:
         def wanted(key: str) -> bool:
             return is_entry(key) and pins in (
                 None,
-                split_reference(key)[1].startswith((NAMED_ID, NAMED_VERSION)),
+                split_reference(key.removesuffix(APPLICATION_ENTRY))[1].startswith((NAMED_ID, NAMED_VERSION)),
             )
 
         return batches((item, item[1].nbytes) for item in self._backup.entries(wanted))
+
+
+def _by_application(items: list[tuple[str, Encoded]]) -> dict[str, list[tuple[str, Encoded]]]:
+    """Group entries by their application, each with the key that it has there."""
+    groups: dict[str, list[tuple[str, Encoded]]] = {}
+    for stored, record in items:
+        application, key = split_application_entry(stored)
+        if not is_application_name(application):  # no address leads to such a record
+            application, key = "", stored
+        groups.setdefault(application, []).append((key, record))
+    return groups
 
 
 def _differ(saved: TaskRecords, stored: TaskRecords) -> bool:

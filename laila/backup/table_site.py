@@ -13,10 +13,12 @@ from laila.backup.archive import PLAIN_FILES, REMOVAL, backup_name
 from laila.backup.dump import NO_ENTRIES, Dump
 from laila.backup.site import Site
 from laila.errors import BadConfig, Corrupt, LimitExceeded
+from laila.pools.application_table import ApplicationTable, keys_in, split_application
 from laila.pools.base import Pool
+from laila.pools.ids import APPLICATION_ENTRY, split_application_entry
 from laila.pools.record_format import bare_prefix
 from laila.pools.table import ARTIFACTS, StoredRow, Table
-from laila.replication.addresses import is_application_name, is_node, joined_address
+from laila.replication.addresses import is_node, joined_address
 from laila.replication.admin import revision_floor
 from laila.replication.client import Batch, Value
 from laila.replication.commands import FILE, Row
@@ -31,11 +33,12 @@ from laila.stores.table_store import PlainFileRows, TableStore
 from laila.system.clock import SYSTEM
 from laila.system.files.durable_files import cache_home
 from laila.system.keyring import Keyring
-from laila.tables.application_table import ApplicationTable, keys_in, split_application
+from laila.system.name_rules import is_application_name
 
 _TIMEOUT = 30.0
 _GROUP_BYTES = 256 << 10
-_NO_ENTRIES = tuple(map(str.encode, NO_ENTRIES))
+_NO_ENTRIES = tuple(f"{end}{mark}".encode() for end in NO_ENTRIES for mark in ("", APPLICATION_ENTRY))
+_APPLICATION_ENTRY = APPLICATION_ENTRY.encode()
 _REMOVED = "removed"
 _PLAIN = "plain"
 
@@ -98,7 +101,9 @@ class TableSite(Site):
             _export_row(dump, key, row)
 
     def application(self, name: str) -> Site:
-        return ApplicationSite(ApplicationTable(self._table, name), None, self._trust, self._secret)
+        pool = self.pool and self.pool.application(name)
+        table = ApplicationTable(self._table, name)
+        return ApplicationSite(table, pool, self._trust, self._secret, self._entries_at)
 
     def names(self) -> list[str]:
         return self._store.names()
@@ -134,7 +139,7 @@ class TableSite(Site):
 
 
 class ApplicationSite(TableSite):
-    """The artifacts and tasks of one application. Entries belong to none."""
+    """The artifacts, tasks and entries of one application."""
 
     def application(self, name: str) -> Site:
         raise BadConfig(
@@ -196,6 +201,8 @@ def _export_snapshot(dump: Dump, snapshot: Iterable[Row]) -> None:
         elif key[:1] != ENTRY or key.endswith(_NO_ENTRIES):
             continue
         elif type(value) is bytes and value.startswith(bare_prefix(len(value))):
+            if key.endswith(_APPLICATION_ENTRY):
+                dump.note_application(split_application_entry(key[1:].decode(errors="replace"))[0])
             small.append((key[1:], value))
             total += len(key) + len(value)
             if total >= _GROUP_BYTES:

@@ -41,6 +41,9 @@ from laila.system.keyring import Keyring
 
 _TIMEOUT = 30.0
 
+APPLICATIONS = "applications"
+"""The subdirectory that has a store for each restored application."""
+
 
 class VolumeSite(Site, Closable):
     """The artifacts and tasks in a shared directory.
@@ -85,7 +88,7 @@ class VolumeSite(Site, Closable):
         """Return the site in `applications/NAME`. On a volume, applications are separated by their directories."""
         self._files.format.write()  # or a repeated restore would find stores in a directory that is none
         return self._applications.enter_context(
-            self._open_application(self._files.root / "applications" / name)
+            self._open_application(self._files.root / APPLICATIONS / name)
         )
 
     def export(self, dump: Dump) -> None:

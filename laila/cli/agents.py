@@ -18,7 +18,7 @@ from laila.agents.directory import AgentDirectory
 from laila.artifacts import TrustSet
 from laila.cli.command import command, option, trust_options
 from laila.cli.output import print_result, trust_set, when
-from laila.cli.storages import named_store, open_storage, require_store, store_option
+from laila.cli.storages import NODES_OPTIONS, connected_storage, named_store, require_store, store_option
 from laila.errors import BadConfig, NotFound
 from laila.system.display.formatting import plain, span, table
 
@@ -28,7 +28,7 @@ Without either option, the key of this node or user and the secret in LAILA_SECR
 Files from other signers are listed as untrusted, and their content is never printed.
 
 exit codes: 0 success; 1 no such store, or no trusted result; 2 invalid arguments."""
-_COMMON = (store_option(), *trust_options())
+_COMMON = (store_option(), *trust_options(), *NODES_OPTIONS)
 _REMOVABLE = {"finished": "tasks", "failed": "tasks", "expired": "agents"}
 _SECONDS = {"": 1, "s": 1, "m": 60, "h": 3600, "d": 86_400}
 _AGENT_HEAD = ["AGENT", "STATUS", "SEEN", "NODE", "CAPABILITIES", "SIGNED BY", "REGISTERED"]
@@ -45,7 +45,7 @@ def _keys(arguments: argparse.Namespace) -> dict[str, Any]:
 
 @contextlib.contextmanager
 def _directory(arguments: argparse.Namespace) -> Iterator[AgentDirectory]:
-    with open_storage(named_store(arguments)) as storage:
+    with connected_storage(arguments, named_store(arguments)) as storage:
         keys = _keys(arguments)
         require_store(storage, keys["secret"])
         with AgentDirectory(storage, **keys) as directory:
@@ -94,7 +94,7 @@ def _remove(arguments: argparse.Namespace) -> None:
     age = None if arguments.older_than is None else _parse_age(arguments.older_than)
     removed = {}
     with (
-        open_storage(named_store(arguments)) as storage,
+        connected_storage(arguments, named_store(arguments)) as storage,
         DistributedAgent("laila-agents", storage, locks=arguments.locks, **_keys(arguments)) as agent,
     ):
         for status in ("finished", "failed"):

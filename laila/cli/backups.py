@@ -28,13 +28,15 @@ from laila.backup.locations import (
 from laila.backup.restore import OnConflict, restore_backup
 from laila.backup.site import Site
 from laila.backup.table_site import ReplicaSite, TableSite
-from laila.backup.volume_site import VolumeSite
+from laila.backup.volume_site import APPLICATIONS, VolumeSite
 from laila.cli.command import command, group, option, timeout_option, trust_options
 from laila.cli.identity import IDENTITY_OPTION, command_policy
 from laila.cli.output import ProgressBar, print_result, when
 from laila.cli.replicas import credentials, open_replicas
 from laila.cli.storages import (
+    NODES_OPTIONS,
     STORAGE_HELP,
+    connected_storage,
     named_store,
     named_stores,
     names_pool,
@@ -154,9 +156,11 @@ def _open_nodes(arguments: argparse.Namespace, *, restoring: bool) -> Iterator[t
             yield opened
         return
     whole = replace(address, application="")
-    entries_at = (
-        str(replace(whole, name=pool.replica)) if pool.replica else f"{pool.kind}:PLACE, as in LAILA_POOLS"
-    )
+    if pool.replica:
+        entries_at = str(replace(address, name=pool.replica))
+    else:
+        application = f"?application={address.application}" if address.application else ""
+        entries_at = f"{pool.kind}:PLACE{application}, with the PLACE of LAILA_POOLS"
     with (
         command_policy(arguments) as policy,
         open_table(str(whole), secret, policy, create=restoring) as table,
@@ -343,11 +347,25 @@ def restore(arguments: argparse.Namespace) -> None:
     lines = _summary_lines("verified", result)
     skipped = counts.pop("skipped")
     lines.append("names: " + ", ".join(f"{count:,} {outcome}" for outcome, count in counts.items()))
+    if result["applications"]:
+        lines.append(_application_hint(named_stores(arguments), result["applications"][0]))
     if skipped:
         lines.append(
             f"{skipped:,} entries were NOT restored; for those, pass the address of a server or of replicas to --store"
         )
     print_result(arguments, result, "\n".join(lines))
+
+
+def _application_hint(stores: list[str], application: str) -> str:
+    """Say how a program reaches one of the restored applications. The address itself may have a password."""
+    store = stores[0]
+    if len(stores) > 1 or is_node(store) or _names_replica_directories(store):
+        way = f"/{application} after the name of the pool"
+    elif names_pool(store):
+        way = f"the option application={application}"
+    else:
+        way = f"the subdirectory {APPLICATIONS}/{application}"
+    return f"each application has its own address: that of {application} has {way}"
 
 
 def _on_conflict(arguments: argparse.Namespace) -> OnConflict:
@@ -410,6 +428,7 @@ def _described(summary: BackupSummary, location: str) -> dict[str, Any]:
         "artifacts",
         "tasks",
         "entries",
+        "applications",
         "bytes",
         "signer",
         "missing",
@@ -423,6 +442,7 @@ def _summary_lines(verb: str, summary: dict[str, Any]) -> list[str]:
         f"{verb} {plain(summary['location'])}",
         f"artifacts: {summary['artifacts']:,}, entries: {summary['entries']:,}, tasks: {summary['tasks']:,}, "
         f"size: {size(summary['bytes'])}",
+        *([f"applications: {_listed(summary['applications'])}"] if summary["applications"] else []),
         f"store: {summary['store'][:8]}, revision: {summary['revision']}, backup started: {when(summary['started'])}",
         f"signer: {summary['signer']}",
         *(plain(f"MISSING {name}: {reason}") for name, reason in summary["missing"].items()),
@@ -438,20 +458,25 @@ def _summary_lines(verb: str, summary: dict[str, Any]) -> list[str]:
     "example:\n  laila backup restored --store /mnt/shared/artifacts\n\nexit codes: 0 done, 2 an error",
     store_option(f"a volume with several stores, {STORAGE_HELP}"),
     _LOCKS_OPTION,
+    option(
+        "--secret-file FILE", "file that contains the cluster's secret or a credential (or LAILA_SECRET_FILE)"
+    ),
+    *NODES_OPTIONS,
     summary="record that a volume or a server was restored without laila",
     failures=(),
 )
 def restored(arguments: argparse.Namespace) -> None:
     named = named_store(arguments)
+    secret = Path(arguments.secret_file) if arguments.secret_file else None
     errors: list[Exception] = []
     volume = None if names_pool(named) else directory_of(named)
     places = [named] if volume is None else list(map(str, _shared_stores(volume, errors)))
     for place in places:
         try:
-            with open_storage(place) as storage:
+            with connected_storage(arguments, place) as storage:
                 if volume is None:
-                    require_store(storage)
-                with SharedArtifactStore(storage, locks=arguments.locks) as store:
+                    require_store(storage, secret)
+                with SharedArtifactStore(storage, locks=arguments.locks, secret=secret) as store:
                     store.restored()
         except LailaError as error:
             errors.append(error)

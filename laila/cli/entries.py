@@ -23,9 +23,9 @@ from typing import Any
 
 from laila.cli import large_values
 from laila.cli.command import command, option, timeout_option
-from laila.cli.identity import IDENTITY_OPTION, command_policy
+from laila.cli.identity import IDENTITY_OPTION, command_connection, command_policy
 from laila.cli.output import address_of, print_result, show
-from laila.cli.storages import values_on_disk
+from laila.cli.storages import STORE_ENV, values_on_disk
 from laila.codec import Buffer, Encoded, msgpack_head, nbytes_of
 from laila.codec.decoder import BYTEARRAY_BUFFER, BYTES_BUFFER
 from laila.errors import BadConfig, DeadlineExceeded, LailaError, Unreachable
@@ -157,10 +157,12 @@ def readable(value: Any) -> str:
 
 
 _ADDRESS_HELP = """
-The node's address comes from --node, LAILA_NODE or LAILA_LISTEN, and defaults to 127.0.0.1:7400.
+An application's entries are at --store or LAILA_STORE, as for `laila.connect`.
+The memory of one node is at --node, LAILA_NODE or LAILA_LISTEN, and by default at 127.0.0.1:7400.
 The secret is read from --secret-file or LAILA_SECRET_FILE, by default /run/secrets/laila_secret.
 """
 _COMMON = (
+    option("--store ADDRESS", "the address of a pool: on nodes, in PostgreSQL or in S3"),
     option("--node HOST:PORT", "the node to connect to"),
     option("--secret-file FILE", "file that contains the node's secret"),
     IDENTITY_OPTION,
@@ -168,6 +170,8 @@ _COMMON = (
     option("--at PEER", "forward the request through the node to this peer (name or id)"),
     timeout_option(10.0, "time to wait for a response, or for progress with a large value"),
 )
+_NODE_VARIABLES = ("LAILA_NODE", "LAILA_CONFIG", "LAILA_PEERS", "LAILA_POOLS", "LAILA_REPLICAS")
+"""They name a node, or show that the command runs beside one, whose LAILA_STORE is meant for `laila backup`."""
 _NICKNAME = option("--nickname NAME", "the entry's nickname, instead of its id")
 
 
@@ -177,9 +181,24 @@ def _bytes_or_text(parser: argparse.ArgumentParser) -> None:
     kind.add_argument("--text", action="store_true", help="store it as text, without parsing it as JSON")
 
 
+def _store(arguments: argparse.Namespace) -> str:
+    """Return the address of the pool, or "" if the command works on one node. Raises BadConfig."""
+    names_node = arguments.node or arguments.pool or arguments.at
+    if arguments.store and names_node:
+        raise BadConfig("--store names the nodes and the pool; leave out --node, --pool and --at")
+    if arguments.store or names_node or any(map(os.environ.get, _NODE_VARIABLES)):
+        return str(arguments.store or "")
+    store = os.environ.get(STORE_ENV, "").strip()
+    return store if "://" in store else ""  # a directory has artifacts, but no entries
+
+
 @contextlib.contextmanager
 def _peer(arguments: argparse.Namespace) -> Iterator[Any]:
-    """A proxy for the node, or for its peer `--at`. The link is closed at the end of the block."""
+    """A connection to the store, or a proxy for the node or its peer `--at`. It is closed at the end of the block."""
+    if store := _store(arguments):
+        with command_connection(arguments, store) as connection:
+            yield connection
+        return
     address = address_of("node", arguments.node, ("LAILA_NODE", "LAILA_LISTEN"), "127.0.0.1:7400").reachable()
     secret = command_keyring(arguments.secret_file)
     policy = command_policy(arguments)
@@ -220,6 +239,7 @@ def _selection(arguments: argparse.Namespace) -> dict[str, Any]:
     "Store a value on a node and print its id.\n" + _ADDRESS_HELP,
     """examples:
   laila memorize '{"a": [1, 2]}' --pool durable
+  laila memorize 42 --nickname answer --store laila://laila:7400/cluster/shop
   laila memorize 42 --nickname answer --node node2:7400 --secret-file secret
   laila memorize --file photo.jpg --bytes
   date | laila memorize --file - --text""",
@@ -367,6 +387,8 @@ def ls(arguments: argparse.Namespace) -> None:
         print(formatting.table([label.upper() for label in keys[0]._facts()], rows))
     else:
         pool = f"the pool {arguments.pool}" if arguments.pool else "the default pool; --pool names another"
+        if _store(arguments):
+            pool = peer.address
         print(f"no entries{f' begin with {prefix!r}' if prefix else ''} in {pool}", file=sys.stderr)
 
 

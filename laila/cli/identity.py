@@ -4,18 +4,15 @@ from __future__ import annotations
 
 import argparse
 import os
-import shlex
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 from laila.cli.command import command, option
 from laila.cli.output import print_result
-from laila.errors import BadConfig
 
 if TYPE_CHECKING:
+    from laila.connection import Connection
     from laila.peering.policy import Policy
 
-_MAX_ANSWER = 8 << 30
 IDENTITY_OPTION = option(
     "--identity-dir DIR",
     "connect with the key that `laila id DIR` created, for nodes that allow only certain ids "
@@ -25,8 +22,8 @@ IDENTITY_OPTION = option(
 
 @command(
     "Print the node id of the key in a directory, for access rules and allow_nodes. The key is created if\n"
-    "there is none. The directory is a node's state_dir, or the --identity-dir of commands. Only one\n"
-    "process at a time can connect with a key.",
+    "there is none. The directory is a node's state_dir, or the --identity-dir of commands and\n"
+    "applications, any number of which may use it at once.",
     "examples:\n  laila id /var/lib/laila-backup\n"
     "  laila backup create /backups/ --identity-dir /var/lib/laila-backup",
     option("DIRECTORY", "the directory of the key"),
@@ -42,16 +39,22 @@ def node_id(arguments: argparse.Namespace) -> None:
 
 def command_policy(arguments: argparse.Namespace) -> Policy:
     """Return the policy through which a command with `IDENTITY_OPTION` connects. Raises BadConfig."""
-    from laila.peering.limits import Limits
+    from laila.peering.limits import client_limits
     from laila.peering.policy import Policy
-    from laila.system import buffers
-    from laila.system.identity import KEY_FILE
+    from laila.system.identity import client_identity
 
-    directory = arguments.identity_dir or os.environ.get("LAILA_IDENTITY_DIR") or None
-    if directory and not os.access(Path(directory, KEY_FILE), os.R_OK):  # no rule would know a new key
-        raise BadConfig(
-            f"{directory} has no key that this user can read; create one with `laila id {shlex.quote(str(directory))}`"
-        )
-    # The default depends on the memory, which an answer in a temporary file does not take.
-    limits = Limits(max_body=_MAX_ANSWER) if buffers.spills(_MAX_ANSWER) else Limits()
-    return Policy(name=f"laila-cli-{os.getpid()}", identity_dir=directory, limits=limits)
+    principal = client_identity(arguments.identity_dir)
+    policy = Policy(name=f"laila-cli-{os.getpid()}", limits=client_limits())
+    policy.communication.act_for(principal)
+    return policy
+
+
+def command_connection(arguments: argparse.Namespace, address: str) -> Connection:
+    """Return `laila.connect(address)` for a command with --secret-file, --identity-dir and --timeout."""
+    from laila.connection import connect
+    from laila.replication.addresses import is_node
+    from laila.system.keyring import command_keyring
+
+    named = arguments.secret_file
+    secret = command_keyring(named) if named or is_node(address) else None
+    return connect(address, secret=secret, identity_dir=arguments.identity_dir, timeout=arguments.timeout)

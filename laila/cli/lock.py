@@ -3,17 +3,22 @@
 from __future__ import annotations
 
 import argparse
+import contextlib
 import dataclasses
 import json
 import math
 import os
 import shutil
 import sys
+from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 from laila.cli.command import UsageError, command, option
+from laila.cli.identity import IDENTITY_OPTION, command_policy
 from laila.cli.output import print_result
+from laila.cli.storages import STORE_ENV
 from laila.errors import BadConfig, BadName, BadValue, LailaError, LockLost, LockTimeout
 from laila.locks import Lock, LockService, connect, lock_directory
 from laila.locks.exclusive_run.guard import NOT_EXECUTABLE, NOT_FOUND
@@ -22,6 +27,7 @@ from laila.locks.exclusive_run.wrapper import Wrapper
 LOCK_HELD = 75
 """EX_TEMPFAIL of sysexits.h: try again later."""
 LOCK_LOST = 76
+_LOCKS_ENV = "LAILA_LOCKS"
 
 
 def _command_after_options(parser: argparse.ArgumentParser) -> None:
@@ -35,11 +41,11 @@ def _command_after_options(parser: argparse.ArgumentParser) -> None:
     "before the next copy starts. The command gets this program's signals, and the lock's fencing token\n"
     "in LAILA_LOCK_TOKEN.",
     "examples:\n"
-    "  export LAILA_LOCKS=laila://node1:7400,node2:7400,node3:7400/cluster LAILA_SECRET_FILE=credential\n"
+    "  export LAILA_STORE=laila://laila:7400/cluster/shop LAILA_SECRET_FILE=credential\n"
     "  laila lock scheduler -- celery -A shop beat     one copy runs, and the others stand by\n"
     "  laila lock nightly --timeout 0 -- ./report.sh   skip this run if another one is under way\n"
     "  laila lock scheduler --show                     name the holder\n"
-    "  laila lock backup --locks 'redis://cache?ttl=60' --grace 20 -- ./backup.sh\n"
+    "  laila lock backup --locks redis://cache --ttl 60 --grace 20 -- ./backup.sh\n"
     "\n"
     "exit codes: that of the command, or 128 plus the number of the signal that ended it; otherwise\n"
     "  75        another copy held the lock until the timeout\n"
@@ -47,18 +53,21 @@ def _command_after_options(parser: argparse.ArgumentParser) -> None:
     "  1, 2      the lock service failed or refused; the usage or the configuration is wrong\n"
     "  126, 127  the command is not executable; it was not found",
     option("NAME", "the name of the lock"),
+    option("--store ADDRESS", f"the address of `laila.connect`: nodes, PostgreSQL or S3 (or {STORE_ENV})"),
     option(
         "--locks ADDRESS",
-        "the lock service: a directory, or laila://, s3://, redis://, etcd://, postgresql:// or kubernetes:// "
-        "(or LAILA_LOCKS)",
+        f"another lock service: a directory, redis://, etcd:// or kubernetes:// (or {_LOCKS_ENV}, before {STORE_ENV})",
     ),
+    option("--secret-file FILE", "file that contains a credential for the nodes (or LAILA_SECRET_FILE)"),
+    IDENTITY_OPTION,
+    option("--ttl SECONDS", "time after which a server releases the lock of a dead holder (default: 10)"),
     option(
         "--timeout SECONDS", "give up waiting for the lock after this time; 0 tries once (default: never)"
     ),
     option(
         "--grace SECONDS",
         "time between SIGTERM and SIGKILL when the command or its children must be stopped; at most half of the "
-        "lock's ttl (default: a fifth of it, which is 2 unless the address has ?ttl=)",
+        "lock's ttl (default: a fifth of it)",
     ),
     option("--show", "print the exclusive holder instead of running a command"),
     _command_after_options,
@@ -104,17 +113,38 @@ def _check_usage(arguments: argparse.Namespace) -> None:
         raise UsageError(f"--timeout {arguments.timeout:g} is out of range; it must be 0 or more seconds")
 
 
-def _connect(arguments: argparse.Namespace) -> LockService:
-    address = arguments.locks or os.environ.get("LAILA_LOCKS")
-    if not address:
+def _address(arguments: argparse.Namespace) -> str:
+    if arguments.locks and arguments.store:
+        raise UsageError("specify only one of --store and --locks")
+    if arguments.locks or (not arguments.store and os.environ.get(_LOCKS_ENV)):
+        return str(arguments.locks or os.environ[_LOCKS_ENV])
+    store: str = arguments.store or os.environ.get(STORE_ENV, "").strip()
+    if not store.startswith(("laila://", "postgresql://", "postgres://", "s3://")):
         raise UsageError(
-            "name the lock service with --locks or LAILA_LOCKS: a directory, or an address such as "
-            "laila://node1:7400,node2:7400,node3:7400/cluster"
+            f"set --store or {STORE_ENV} to the address of nodes, PostgreSQL or S3, such as "
+            f"laila://laila:7400/cluster; or name a directory or another service with --locks or {_LOCKS_ENV}"
         )
+    return store
+
+
+@contextlib.contextmanager
+def _connect(arguments: argparse.Namespace) -> Iterator[LockService]:
+    address = _address(arguments)
     directory = lock_directory(address)
     if arguments.show and directory is not None and not Path(directory).is_dir():
         raise BadConfig(f"there is no directory {directory}; name the one that the holders use")
-    return connect(address)
+    if arguments.ttl is not None and directory is not None:
+        raise UsageError("a lock in a directory is released as soon as its holder dies; leave out --ttl")
+    options: dict[str, Any] = {} if arguments.ttl is None else {"ttl": arguments.ttl}
+    with contextlib.ExitStack() as stack:
+        if address.startswith("laila://"):
+            from laila.system.keyring import command_keyring
+
+            options["secret"] = command_keyring(arguments.secret_file)
+            stack.enter_context(command_policy(arguments))  # as the first policy, it becomes the active one
+        elif arguments.secret_file or arguments.identity_dir:
+            raise UsageError("only nodes take --secret-file and --identity-dir; leave them out")
+        yield stack.enter_context(connect(address, **options))
 
 
 def _named_lock(arguments: argparse.Namespace, service: LockService) -> Lock:

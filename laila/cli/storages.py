@@ -10,7 +10,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from laila.cli.command import Option, option
+from laila.cli.command import Option, option, timeout_option
+from laila.cli.identity import IDENTITY_OPTION, command_connection
 from laila.errors import BadConfig, NotFound
 
 if TYPE_CHECKING:
@@ -22,8 +23,10 @@ if TYPE_CHECKING:
 STORE_ENV = "LAILA_STORE"
 STORAGE_HELP = (
     "a shared directory, postgresql://…, s3://…, laila://HOST:PORT,…/POOL[/APPLICATION], or KIND:PLACE as in "
-    "LAILA_POOLS, such as postgres:URL_FILE"
+    "LAILA_POOLS, such as postgres:URL_FILE; ?application=NAME may follow a server or a PLACE"
 )
+NODES_OPTIONS = (IDENTITY_OPTION, timeout_option(30.0, "time to wait for nodes that do not answer"))
+"""What `connected_storage` needs, beside --secret-file."""
 _REDIS_SCHEMES = ("redis", "rediss", "unix")
 _LOCAL_KINDS = ("filesystem", "sqlite")
 
@@ -77,6 +80,15 @@ def open_storage(text: str, *, create: bool = False) -> Iterator[Storage]:
         yield pool
 
 
+@contextlib.contextmanager
+def connected_storage(arguments: argparse.Namespace, text: str) -> Iterator[Storage]:
+    """Yield what `open_storage` does, but for nodes a connection with the command's credential and key."""
+    with (
+        command_connection(arguments, text) if text.startswith("laila://") else open_storage(text) as storage
+    ):
+        yield storage
+
+
 def require_store(storage: Storage, secret: Secret | None = None) -> None:
     """Raise NotFound unless a program has used this storage. It changes nothing there."""
     from laila.stores.shared.store_directory import has_store
@@ -97,6 +109,14 @@ def no_store(location: str) -> NotFound:
 
 
 def _open_pool(text: str, *, create: bool) -> Pool:
+    from laila.tables.opening import split_application
+
+    address, application = split_application(text) if "application=" in text else (text, "")
+    pool = _open_whole_pool(address, create=create)
+    return pool.only_application(application) if application else pool
+
+
+def _open_whole_pool(text: str, *, create: bool) -> Pool:
     from laila.node import pools  # `laila secret new` must start quickly
     from laila.tables.opening import open_pool
 

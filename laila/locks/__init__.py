@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any
 from laila.errors import BadConfig
 from laila.locks.base import Hold, Holder, Lock, LockCapabilities, LockService
 from laila.system.lazy import lazy_names
+from laila.system.servers.server_address import split
 
 if TYPE_CHECKING:
     from laila.locks.flock import FlockService
@@ -40,7 +41,8 @@ def connect(url: str, **options: Any) -> LockService:
             - `s3://BUCKET/PREFIX`, with the options of `S3Pool`.
             - `redis://[user:password@]host[:port][/db]`, `rediss://...` for TLS, or `unix:///run/redis.sock`.
             - `etcd://host[:port]`, or `etcds://...` for TLS.
-            - `postgresql://user@host/database`.
+            - `postgresql://user@host/database`, which uses advisory locks. With the option `application` or `pool`, the
+              locks are rows of that pool, as on nodes.
             - `kubernetes://NAMESPACE[?context=NAME][&kubeconfig=FILE]`, which uses one Lease object per lock.
         **options: `node` is this node's name in messages about the holder. The servers also accept `ttl` (seconds
             until a dead holder's lock is released, 10 by default), `timeout` (seconds per request, 5 by default) and
@@ -58,7 +60,7 @@ def connect(url: str, **options: Any) -> LockService:
             f"there is no lock service for the scheme {scheme!r}; "
             f"use a directory, or a URL that begins with one of {known}"
         )
-    module, name = _SCHEMES[scheme]
+    module, name = _SCHEMES["laila" if names_table(url) else scheme]
     open_service: Callable[..., LockService] = getattr(import_module(f".{module}", __name__), name)
     try:
         return open_service(url.removeprefix("flock:"), **options)
@@ -66,6 +68,14 @@ def connect(url: str, **options: Any) -> LockService:
         raise BadConfig(
             f"the {scheme} lock service cannot be opened with {sorted(options)}: {error}"
         ) from error
+
+
+def names_table(url: str) -> bool:
+    """Return whether the locks at an address are rows of a pool. PostgreSQL's own locks belong to no pool."""
+    if url.startswith(("postgresql://", "postgres://")):
+        options, _ = split("a lock service", url, ("application", "pool"), {})
+        return "application" in options or options.get("pool", "laila") != "laila"
+    return url.startswith(("laila://", "s3://"))
 
 
 def lock_directory(url: str) -> str | None:

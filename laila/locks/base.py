@@ -48,6 +48,7 @@ __all__ = ["Deadline", "Hold", "Holder", "Lock", "LockCapabilities", "LockServic
 
 LOSS_POLL_INTERVAL = 0.1
 """Seconds between two looks at the clock in `wait_lost`. One long sleep would not count the time of a suspend."""
+_OUTAGE_PAUSE = 0.25
 GRACE_FRACTION = 0.2
 """The default grace, as a fraction of `ttl`. It leaves a renewal more than a third of `ttl` to be answered."""
 MAX_GRACE_FRACTION = 0.5
@@ -343,8 +344,30 @@ class Lock:
         deadline = Deadline(timeout, None, self.service.clock)
         owner = current_owner()
         self._check_request(owner, purpose, deadline.timeout != 0)
-        hold = self.service._acquire(self, deadline, shared, purpose)
+        hold = self._acquire(deadline, shared, purpose)
         return None if hold is None else self._register(hold, owner)
+
+    def _acquire(self, deadline: Deadline, shared: bool, purpose: str) -> Hold | None:
+        """Ask the service, and again during an outage for as long as its `max_outage` and the deadline allow."""
+        service = self.service
+        if not service.max_outage:
+            return service._acquire(self, deadline, shared, purpose)
+        gives_up_at = -math.inf
+        while True:
+            began = service.clock.now()
+            try:
+                return service._acquire(self, deadline, shared, purpose)
+            except LockUnavailable as error:
+                now = service.clock.now()
+                if gives_up_at < now - service.max_outage:  # the first failure, or the first for long
+                    gives_up_at = max(began, now - service.ttl) + service.max_outage
+                if (
+                    not error.retryable
+                    or service.closed
+                    or now >= gives_up_at
+                    or not deadline.sleep(_OUTAGE_PAUSE)
+                ):
+                    raise
 
     async def acquire_async(
         self, timeout: float | None = None, *, shared: bool = False, purpose: str = ""
@@ -356,7 +379,7 @@ class Lock:
         deadline = Deadline(timeout, cancelled, self.service.clock)
 
         def work() -> Hold:
-            hold = self.service._acquire(self, deadline, shared, purpose)
+            hold = self._acquire(deadline, shared, purpose)
             if hold is None:
                 raise self._timeout_error(timeout)
             return hold
@@ -492,6 +515,8 @@ class LockService(Closable):
     kind: ClassVar[str]
     """Short name of the backend, such as "flock", for addresses and messages."""
     capabilities: LockCapabilities
+    max_outage = 0.0
+    """Seconds for which acquiring a lock is tried again while the service is unavailable."""
 
     def __init__(self, node: str = "", clock: Clock = SYSTEM) -> None:
         self.node = node_name(node)
@@ -515,7 +540,7 @@ class LockService(Closable):
         if grace > ttl * MAX_GRACE_FRACTION:
             raise BadValue(
                 f"a grace of {grace:g} s is more than half of the lock's ttl of {ttl:g} s; shorten it, or use a "
-                f"lock server with ?ttl={grace / GRACE_FRACTION:g} in its address"
+                f"ttl of {grace / GRACE_FRACTION:g} s"
             )
         return grace
 

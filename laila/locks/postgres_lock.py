@@ -54,7 +54,7 @@ from laila.system.servers.postgres_session import (
     PostgresSessions,
     lost_client_settings,
 )
-from laila.system.servers.server_address import UnsuitableServerError, client_library
+from laila.system.servers.server_address import UnsuitableServerError, client_library, split
 
 MAX_IDLE_CONNECTIONS = 4
 """Maximum number of idle connections that are kept for the next hold."""
@@ -119,6 +119,7 @@ class PostgresService(LockService):
         self, url: str, *, node: str = "", clock: Clock = SYSTEM, **options: float | str | None
     ) -> None:
         self.settings, address = ServerSettings.parse(url, options)
+        address = split("a lock service", address, ("pool",), {})[1]  # see `names_table`
         super().__init__(node, clock)
         client_library("the postgresql lock service", "psycopg", "postgres")
         ttl = self.settings.ttl
@@ -331,7 +332,8 @@ def _on_own_backend(session: PostgresSession, condition: str, before: str = "", 
 def _shared_backend() -> UnsuitableServerError:
     return UnsuitableServerError(
         "a pooler shares its sessions between clients, so two of them could hold one lock",
-        "connect to the server itself, or set pool_mode = session and keep the default server_reset_query",
+        "connect to the server itself, set pool_mode = session and keep the default server_reset_query, or add "
+        "?application=NAME to the address, whose locks work in any mode",
     )
 
 

@@ -36,12 +36,12 @@ from laila.errors import (
     LockLost,
     LockRefused,
     LockUnavailable,
-    UnknownPool,
 )
 from laila.locks.base import Deadline, Holder, Lock, LockService
 from laila.locks.callers import holder_record, printable_line
 from laila.locks.leases import LEASED, RENEWALS_PER_LEASE, LeasedHold, LeasedRequests
 from laila.locks.lock_server import ServerSettings
+from laila.pools.backend import is_transient
 from laila.pools.lock_queue import (
     MAX_CALLS,
     NAMED_LOCKS,
@@ -56,12 +56,9 @@ from laila.pools.table import Table
 from laila.system.clock import SYSTEM, Clock
 from laila.system.keyring import Secret, cluster_keyring
 from laila.tables.opening import open_table
-from laila.tables.retrying_table import is_transient
 
 MAX_PATIENCE = 1.0
 """Seconds after which a call is also sent to the next node. A short `ttl` shortens them to a tenth of itself."""
-COMPARISON_TIMEOUT = 2.0
-"""The most seconds that a service's first request waits for all nodes to say which table they serve."""
 _FIRST_PAUSE = 0.005
 _MAX_PAUSE = 0.25
 _MIN_REQUEST_TIMEOUT = 2.0
@@ -183,8 +180,6 @@ class TableService(LockService):
         self.table = table
         self.settings = settings
         self._space = space
-        self._compare_at = -math.inf
-        """When to ask the nodes whether they serve the same table. If they did not, each would grant the same lock."""
         self._after_fork()
 
     def _after_fork(self) -> None:
@@ -245,17 +240,7 @@ class TableService(LockService):
     ) -> Answers:
         """Return the answers to calls for which a caller of the lock waits. Raises LockUnavailable."""
         with self._as_lock_errors():
-            # The comparison gives a new table its id, which a caller that only inspects must not do.
-            if calls[0].action != "inspect" and self.clock.boot() >= self._compare_at:
-                is_certain = self.table.require_common(min(COMPARISON_TIMEOUT, self.ttl / 5))
-                self._compare_at = (
-                    math.inf if is_certain else self.clock.boot() + self.ttl / RENEWALS_PER_LEASE
-                )
-            try:
-                return self._retry(calls, calls[0].wait + self.settings.timeout, on_doubt, has_given_up)
-            except UnknownPool:
-                self.table.info()  # its error has the right name, if the address has that of a replica
-                raise
+            return self._retry(calls, calls[0].wait + self.settings.timeout, on_doubt, has_given_up)
 
     def ask_persistently(
         self,
@@ -371,16 +356,16 @@ def connect_table(
     clock: Clock = SYSTEM,
     **options: float | str | None,
 ) -> TableService:
-    """Return the lock service on nodes or in S3, which is not contacted yet. `connect` describes the arguments."""
+    """Return the lock service on nodes or in a pool's server, without contacting it. The arguments are `connect`'s."""
     settings, address = ServerSettings.parse(url, options)
-    if address.startswith("s3://"):
+    if not address.startswith("laila://"):
         # A request that is stuck holds up the renewals of its lock, so it must end well within a lease.
         timeout = min(settings.timeout, max(settings.ttl / RENEWALS_PER_LEASE, _MIN_REQUEST_TIMEOUT))
         address += f"{'&' if '?' in address else '?'}timeout={timeout:g}"
     elif "?" in address:
         unknown = address.partition("?")[2].partition("=")[0]
         raise BadConfig(f"locks on nodes have no option {unknown!r}; the options are ttl, timeout and prefix")
-    table = open_table(address, cluster_keyring(secret), lazily=True, clock=clock)
+    table = open_table(address, cluster_keyring(secret), lazily=True, create=False, clock=clock)
     return TableService(table, settings, node, clock=clock)
 
 

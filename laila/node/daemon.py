@@ -107,6 +107,7 @@ class Daemon:
             policy.communication.access.add(*config.access)
         policy.communication.access.allowed_nodes = frozenset(config.allow_nodes) or None
         policy.communication.access.relayed_calls = True
+        policy.communication.peers.are_expected = bool(config.peers)
         self._offer_volumes(policy)
         with policy.communication.paused():  # peers must not find a node that lacks some of its services
             connection = self._listen(policy)
@@ -176,6 +177,8 @@ class Daemon:
                 continue
             with _attribute_errors(self.config, "pools", f"pool {pool.name!r} cannot be opened"):
                 opened = open_pool(pool, limit)
+                if pool.path is not None and not _is_on_a_volume(pool.path, self.config.volumes):
+                    opened.is_per_node = True
                 opened.expiry.supervise()
                 if pool.name == ALPHA:
                     policy.memory.alpha_pool = opened
@@ -312,6 +315,10 @@ def _read_only_volumes(config: NodeConfig) -> Iterator[Path]:
         if is_local and is_foreign and (problem := write_problem(volume)):
             log.warning("a volume is read-only for this node", extra={"reason": problem})
             yield volume
+
+
+def _is_on_a_volume(path: Path, volumes: Sequence[Path]) -> bool:
+    return any(path.resolve().is_relative_to(volume.resolve()) for volume in volumes)
 
 
 def _data_directories(config: NodeConfig) -> Iterator[Path]:

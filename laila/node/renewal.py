@@ -14,6 +14,7 @@ from laila.agents.signed_files import MAX_FILE
 from laila.artifacts import TrustSet
 from laila.artifacts.trust import Renewed
 from laila.errors import LailaError, MixedReplicas
+from laila.pools.application_table import keys_in
 from laila.pools.table import ARTIFACTS, Table, space_of
 from laila.replication.addresses import Location
 from laila.replication.opening import await_store, open_client
@@ -22,7 +23,6 @@ from laila.replication.storage.directory import Directory
 from laila.stores import rows
 from laila.stores.shared import certificate_file
 from laila.system.keyring import Keyring
-from laila.tables.application_table import keys_in
 
 if TYPE_CHECKING:
     from laila.peering.policy import Policy

@@ -22,8 +22,9 @@ from typing import TYPE_CHECKING, Any
 from laila.errors import BadConfig, LailaError, UnknownService
 from laila.node.pools import PoolConfig
 from laila.node.settings import ListenAddress, checked_name, distinct, kind_of, named, path
+from laila.peering.services import REPLICA_SERVICE
 from laila.replication import timeouts
-from laila.replication.addresses import node_address
+from laila.replication.addresses import OWN, node_address
 from laila.replication.states import BEHIND, BLANK, OK, REBUILDING, UNREACHABLE
 from laila.system.keyring import Keyring
 
@@ -93,8 +94,7 @@ class ServedReplica:
     def __init__(self, config: ReplicaConfig, policy: Policy, secret: Keyring, advertise: str | None) -> None:
         from laila.replication.admin import Admin  # few nodes need these
         from laila.replication.client import Client
-        from laila.replication.links import SERVICE
-        from laila.replication.remote import OWN, RemoteTransport
+        from laila.replication.remote import RemoteTransport
         from laila.replication.service import ReplicaService
 
         self.name = config.name
@@ -104,8 +104,7 @@ class ServedReplica:
         )
         self.service.creation_refusal = "its node is still starting"
         self.service.start()
-        policy.services.offer_inline(SERVICE + self.name, self.service)
-        self._own = OWN
+        policy.services.offer_inline(REPLICA_SERVICE + self.name, self.service)
         # A peer should get QuorumLost rather than a timeout, even if its call first had to wait for a worker.
         self._transport = RemoteTransport([OWN], policy, secret, self.service)
         self.client = Client(self._transport, policy.limits.request_timeout / 6)
@@ -272,7 +271,7 @@ class ServedReplica:
         if not stamp.exists():
             stamp.touch()
         if abs(time.time() - stamp.stat().st_mtime) > timeouts.SCRUB:
-            (totals,) = self.admin.scrub([self._own], rate=SCRUB_RATE)["replicas"].values()
+            (totals,) = self.admin.scrub([OWN], rate=SCRUB_RATE)["replicas"].values()
             log.log(
                 logging.WARNING if totals["lost"] or totals["error"] else logging.INFO,
                 "scrubbed",

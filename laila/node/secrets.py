@@ -175,7 +175,7 @@ class NodeSecrets:
 
     def _certify_pools(self, node: NodeStatus, secrets: Sequence[str]) -> dict[str, str]:
         """Return the lasting errors, by a placeholder for `laila secret renew`. An outage fails the whole pass."""
-        from laila.tables.retrying_table import is_transient
+        from laila.pools.backend import is_transient
 
         errors = {}
         for name, pool in node.policy.memory.pools.items() if node.policy else ():

@@ -21,9 +21,8 @@ from laila.errors import BadConfig
 from laila.peering.limits import GIB, MIB, Limits, memory
 from laila.system.files.home import expanded
 from laila.system.files.paths import local_path
-from laila.system.host_port import format_address, split_address
+from laila.system.host_port import WILDCARDS, format_address, split_address
 
-_WILDCARDS = {"0.0.0.0": "127.0.0.1", "::": "::1"}  # noqa: S104 -- mapped away from, never bound here
 T = TypeVar("T")
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
 _NODE_ID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
@@ -81,12 +80,12 @@ class ListenAddress:
 
     def reachable(self) -> ListenAddress:
         """The address for programs on the same machine: loopback instead of a wildcard."""
-        return ListenAddress(_WILDCARDS.get(self.host, self.host), self.port)
+        return ListenAddress(WILDCARDS.get(self.host, self.host), self.port)
 
     @property
     def wildcard(self) -> bool:
         """Whether this is a wildcard for every address of the machine."""
-        return self.host in _WILDCARDS
+        return self.host in WILDCARDS
 
     def __str__(self) -> str:
         return format_address(self.host, self.port)

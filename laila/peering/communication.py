@@ -34,7 +34,6 @@ from laila.errors import (
 )
 from laila.peering.budgets import AnswerBudget
 from laila.peering.dialer import Dialer
-from laila.peering.failover import Failover
 from laila.peering.futures import Future
 from laila.peering.limits import Limits
 from laila.peering.peer import Events, LinkInfo, Peer, PeerTable
@@ -56,8 +55,8 @@ from laila.peering.wire.messages import Hello
 from laila.pools.pool_registry import PoolRegistry
 from laila.system.buffers import private
 from laila.system.display.prompt import Completable
-from laila.system.host_port import format_address, split_address
-from laila.system.identity import Identity
+from laila.system.host_port import split_address
+from laila.system.identity import Identity, principal_of
 from laila.system.keyring import Role, Secret, keyring_of
 from laila.system.mutex import new_mutex
 from laila.system.open_files import leaves_room_for_files
@@ -88,6 +87,10 @@ def _split_uri(uri: str, example: str, *, any_port: bool = False) -> tuple[str, 
             f"an address cannot contain credentials; write it like {example!r}, and then the secret"
         )
     scheme, _, address = uri.rpartition("://")
+    if scheme == "laila":
+        raise BadConfig(
+            f"a peer is one node, as in {example!r}; for a pool of nodes, use laila.connect({uri!r})"
+        )
     if scheme not in ("", "tcp", "tls", "ws", "wss"):
         raise BadConfig(
             f"laila has one kind of link, TCP with mutual TLS; write tcp://host:port, not {scheme}://"
@@ -117,8 +120,8 @@ class Communication(Completable):
     """
 
     _unlisted = (
-        "abandon add_link advertised_address authenticated dialers forget_dialer forked hello_received instance keep "
-        "link_to lost may_close opened paused reactor relay_spool resolver"
+        "abandon act_for add_link advertised_address authenticated dialers forget_dialer forked hello_received "
+        "instance keep lost may_close opened paused reactor relay_spool resolver"
     )
 
     def __init__(
@@ -140,6 +143,7 @@ class Communication(Completable):
             identity.node_id, name, lambda peer_id: Peer(self, peer_id), self.access.trusts_name_of
         )
         self.instance = secrets.token_hex(8)
+        self._delegation = b""
         self._memory = memory
         self._executor = executor
         self.relay_spool: Spool | None = None
@@ -245,9 +249,7 @@ class Communication(Completable):
         if not self._closed and listener in self._listeners:
             self.remove_connection(listener)
 
-    def add_peer(
-        self, uri: str, secret: Secret | None = None, *, timeout: float | None = None, failover: bool = False
-    ) -> str:
+    def add_peer(self, uri: str, secret: Secret | None = None, *, timeout: float | None = None) -> str:
         """Connect to the node at `host:port` and return its id. The arguments and errors are those of `laila.add_peer`.
 
         The schemes `tcp://`, `tls://`, `ws://` and `wss://` are equivalent: a link always uses laila's protocol over
@@ -267,10 +269,7 @@ class Communication(Completable):
             port = listeners[0].port
         else:
             host, port = _split_uri(uri, "tcp://host:7400")
-        peer_id = self._dial(host, port, secret, (), timeout, any_address=failover)
-        if failover:
-            self._enable_failover(self.peers[peer_id], format_address(host, port))
-        return peer_id
+        return self.add_tcpip_peer(host, port, secret, timeout=timeout)
 
     def add_tcpip_peer(
         self,
@@ -290,24 +289,10 @@ class Communication(Completable):
             also_accept: Other secrets that the listener may prove instead.
             timeout: The maximum time to wait, in seconds. The default is `Limits.connect_timeout` plus 2 seconds.
         """
-        return self._dial(host, port, secret, also_accept, timeout, any_address=False)
-
-    def _dial(
-        self,
-        host: str,
-        port: int,
-        secret: Secret | None,
-        also_accept: Sequence[str],
-        timeout: float | None,
-        *,
-        any_address: bool,
-    ) -> str:
         first = Future(f"peering with {host}:{port}")
         timeout = self.limits.connect_timeout + 2 if timeout is None else timeout
         until = time.monotonic() + timeout
-        dialer = self.maintain(
-            host, port, secret, also_accept=also_accept, first=first, until=until, any_address=any_address
-        )
+        dialer = self.maintain(host, port, secret, also_accept=also_accept, first=first, until=until)
         try:
             first.finish(timeout)
         except DeadlineExceeded:
@@ -354,19 +339,12 @@ class Communication(Completable):
     def remove_peer(self, peer_id: str) -> None:
         """Close the link to a peer and stop dialing it. Raises UnknownPeer."""
         peer = self.peers[peer_id]
-        address = peer.failover_address
-        failover, peer._failover = peer._failover, None
-        if failover is not None:
-            failover.close()
-        dialers = [
-            dialer for dialer in self._dialers if dialer.peer_id == peer_id or dialer.address == address
-        ]
-        for dialer in dialers:
-            self.forget_dialer(dialer)
-        substitutes = {dialer.peer_id for dialer in dialers if not self._is_dialed(dialer.peer_id)}
-        for removed in map(self.peers.remove, {peer_id, *substitutes}):
-            if removed is not None and removed.link is not None:
-                self._close_link(removed.link)
+        for dialer in self.dialers:
+            if dialer.peer_id == peer_id:
+                self.forget_dialer(dialer)
+        self.peers.remove(peer_id)
+        if peer.link is not None:
+            self._close_link(peer.link)
 
     def links(self) -> list[LinkInfo]:
         """Return the state of the link to every known peer."""
@@ -385,8 +363,6 @@ class Communication(Completable):
         patience = interrupts.patience() if interrupts.follows_ctrl_c() else DRAIN_TIMEOUT
         if not self.forked:
             self._server.long_polls.close()
-            for failover in self._failovers():
-                failover.close(patience if grace is None else grace)
         for link in list(self._links):
             link.end_long_polls()
         if grace is None:
@@ -437,8 +413,6 @@ class Communication(Completable):
         self._reactor = None
         for listener in self._listeners.values():
             listener.abandon()
-        for failover in self._failovers():
-            failover.leave_to_parent()
         for link in list(self._links):
             link.abandon()
 
@@ -474,6 +448,10 @@ class Communication(Completable):
         finally:
             resumed.set()
 
+    def act_for(self, principal: Identity | None) -> None:
+        """Have the nodes that are dialed from now on apply the access rules of another key to this one."""
+        self._delegation = b"" if principal is None else principal.delegation(self.identity.node_id)
+
     def is_connected(self, peer_id: str) -> bool:
         peer = self.peers.get(peer_id)
         return peer is not None and peer.connected
@@ -483,11 +461,6 @@ class Communication(Completable):
         peer = self.peers.get(peer_id)
         link = peer.link if peer is not None and peer.connected else None
         return link.peer.listen if link is not None and link.peer is not None else None
-
-    def link_to(self, address: str) -> Link | None:
-        """Return the link to the node that a dialed address leads to now, if there is one."""
-        peers = (self.peers.get(dialer.peer_id) for dialer in self.dialers if dialer.address == address)
-        return next((peer.link_for_calls for peer in peers if peer is not None and peer.connected), None)
 
     def forget_dialer(self, dialer: Dialer) -> None:
         dialer.close()
@@ -545,9 +518,13 @@ class Communication(Completable):
     def authenticated(self, link: Link) -> None:
         source = self._links.get(link)
         link.identify(() if source is None else source.context.keyring.secrets)
+        if link.dialed:  # an accepted link may act for another key, which only its hello shows
+            self._require_admission(link)
+
+    def _require_admission(self, link: Link) -> None:
         # A node that has dialed itself learns that from the hello.
-        if link.peer_id != self.identity.node_id and not self._admits(link, link.peer_id):
-            raise AuthenticationFailed(f"node {link.peer_id} is not in this node's list of allowed nodes")
+        if link.peer_id != self.identity.node_id and not self._admits(link, link.principal):
+            raise AuthenticationFailed(f"node {link.principal} is not in this node's list of allowed nodes")
 
     def _admits(self, link: Multiplexer, node_id: str) -> bool:
         """Whether a node may use this link: as its peer, or with calls that the peer relays."""
@@ -581,6 +558,10 @@ class Communication(Completable):
             raise Closed(f"{link.address}: dialing was cancelled")
         if source is not None:  # a handshake may have been drawn out until after a rotation
             link.require_secret(source.context.keyring.secrets)
+        if not link.dialed:
+            if hello.delegation:
+                link.principal = principal_of(hello.delegation, link.peer_id)
+            self._require_admission(link)
         self._handshakes.end(link, succeeded=True)
         if not link.dialed and not self._has_room_for(link, hello):
             text = (
@@ -641,20 +622,9 @@ class Communication(Completable):
                     self.reactor.call_soon(dialer.peer_lost)
 
     def _is_dialed(self, peer_id: str) -> bool:
-        peer = self.peers.get(peer_id)
-        address = "" if peer is None else peer.failover_address
-        return any(dialer.peer_id == peer_id or dialer.address == address for dialer in self._dialers)
+        return any(dialer.peer_id == peer_id for dialer in self._dialers)
 
     # ---- inside ----
-
-    def _enable_failover(self, peer: Peer, address: str) -> None:
-        reactor = self.reactor
-        if peer._failover is None:
-            peer._failover = Failover(address, lambda: peer._route()[0], self.limits, lambda: reactor.inside)
-        peer._failover.address = address
-
-    def _failovers(self) -> list[Failover]:
-        return [peer._failover for peer in self.peers.values() if peer._failover is not None]
 
     def _accepted(self, sock: socket.socket, address: str, listener: ServerSocket) -> None:
         if not leaves_room_for_files(sock.fileno()):
@@ -681,6 +651,7 @@ class Communication(Completable):
             software=f"laila {VERSION}",
             max_requests=self.limits.max_requests,
             max_body=self.limits.max_body,
+            delegation=self._delegation,
         )
 
     def _tick(self) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import socket
+import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from enum import Enum
@@ -159,8 +160,12 @@ class Dialer:
         self.attempts += 1
         if is_literal(self.host):
             self._resolved(resolve(self.host, self.port))
-        else:
+            return
+        try:
             self._communication.resolver.submit(self._resolve)
+        except RuntimeError:
+            # Python shuts executors down when the main thread ends, but other threads may go on.
+            threading.Thread(target=self._resolve, name="laila-dns", daemon=True).start()
 
     def _resolve(self) -> None:
         """Resolve the name in a thread of the resolver, and continue in the I/O thread."""
@@ -168,7 +173,8 @@ class Dialer:
             then = partial(self._resolved, resolve(self.host, self.port))
         except LailaError as error:
             then = partial(self._failed, error)
-        self._communication.reactor.call_soon(then)
+        with contextlib.suppress(Closed):  # this node has been closed meanwhile
+            self._communication.reactor.call_soon(then)
 
     def _resolved(self, addresses: list[tuple[socket.AddressFamily, tuple[object, ...]]]) -> None:
         if isinstance(self.last_error, SelfPeer):  # the name may have the addresses of other nodes too

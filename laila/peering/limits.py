@@ -6,6 +6,7 @@ import functools
 import os
 from dataclasses import dataclass, field, fields
 from pathlib import Path
+from typing import Any
 
 from laila.errors import BadConfig
 
@@ -112,3 +113,15 @@ class Limits:
             raise BadConfig(
                 f"limit dead_after ({self.dead_after} s) must be above ping_interval ({self.ping_interval} s)"
             )
+
+
+_MAX_SPILLED_ANSWER = 8 << 30
+
+
+def client_limits(**limits: Any) -> Limits:
+    """Return the limits of a client. `max_body` depends on the memory, which an answer in a file does not take."""
+    from laila.system import buffers  # short commands import this module, and need no codec
+
+    if buffers.spills(_MAX_SPILLED_ANSWER):
+        return Limits(max_body=_MAX_SPILLED_ANSWER, **limits)
+    return Limits(**limits)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import sys
 import time
 import traceback
@@ -12,6 +13,7 @@ from typing import Any, NoReturn, Protocol
 
 from laila.codec import Buffer, Encoded
 from laila.errors import (
+    BadConfig,
     BadValue,
     Closed,
     PeerLost,
@@ -21,7 +23,6 @@ from laila.errors import (
     UnsupportedType,
     VersionMismatch,
 )
-from laila.peering.failover import Failover
 from laila.peering.limits import Limits
 from laila.peering.transport.link import Link
 from laila.peering.transport.multiplexer import LinkState
@@ -42,6 +43,7 @@ from laila.peering.wire.messages import (
 from laila.pools.ids import has_name, resolve_ids
 from laila.system.display.formatting import plain, size
 from laila.system.display.prompt import Facts, HtmlRepr
+from laila.system.host_port import WILDCARDS, format_address, split_address
 from laila.system.identity import Identity
 from laila.system.keyring import Role
 from laila.system.mutex import new_mutex
@@ -57,9 +59,6 @@ class PeerOwner(Protocol):
 
     def keep(self, future: CallFuture, records: list[Encoded]) -> None:
         """Store remembered entries in this node's default pool, and then complete the future."""
-
-    def link_to(self, address: str) -> Link | None:
-        """Return the link to the node that a dialed address leads to now, if there is one."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,8 +86,6 @@ class LinkInfo:
 
 
 _DUPLICATE_GRACE = 5.0
-_NODE_OPS = (Opcode.INVOKE, Opcode.POOLS, Opcode.PEERS)
-"""Calls that concern one node rather than a pool. They never wait for a failover."""
 Subscriber = Callable[[str, dict[str, Any]], object]
 
 
@@ -101,6 +98,8 @@ class Events:
 
     def __init__(self) -> None:
         self._subscribers: list[Subscriber] = []
+        self.observers: set[Callable[[], object]] = set()
+        """Parts of laila that are called after each event. Unlike subscribers, they do not report it."""
 
     def subscribe(self, subscriber: Subscriber) -> None:
         """Call `subscriber(kind, fields)` for every event. It runs in the I/O thread and must be quick."""
@@ -119,7 +118,31 @@ class Events:
                 subscriber(event, fields)
             except Exception as error:  # an error in a listener must not stop the links
                 sys.excepthook(type(error), error, error.__traceback__)
+        for observer in self.observers.copy():
+            observer()
         return bool(self._subscribers)
+
+
+CallRequest = tuple[Opcode, str | None, Any, Sequence[Buffer], Sequence[str]]
+"""An envelope's operation, pool and arguments, its buffers, and the entries on which it keeps its order."""
+
+
+def request_of(
+    future: CallFuture, pool: str | None, arguments: Any, buffers: Sequence[Buffer] = ()
+) -> CallRequest:
+    """Return what a link sends for the call of a verb."""
+    if future.op is MEMORIZE:
+        heads, counts, buffers = split_records(arguments[1])
+        arguments = (future.ids, heads, counts)
+    return future.op, pool, arguments, buffers, _entries_of(future)
+
+
+def versioned_request_of(future: VersionedFuture, pool: str | None) -> CallRequest:
+    return Opcode.INVOKE, SERVICE, *future.request.to_wire(pool), _entries_of(future)
+
+
+def _entries_of(future: CallFuture) -> Sequence[str]:
+    return future.ids and resolve_ids(future.ids, nicknames=future.op is not MEMORIZE)
 
 
 class RemoteMemory(MemoryApi):
@@ -127,7 +150,6 @@ class RemoteMemory(MemoryApi):
 
     def __init__(self, communication: PeerOwner) -> None:
         self.communication = communication
-        self._failover: Failover | None = None
 
     @abstractmethod
     def _route(self) -> tuple[Link, list[str] | None]:
@@ -136,7 +158,7 @@ class RemoteMemory(MemoryApi):
     def __reduce__(self) -> NoReturn:
         raise TypeError(
             "a peer belongs to the process that has its link, and cannot be pickled or copied; "
-            "send its address to the task, and call laila.add_peer(address, secret) there"
+            "use laila.connect, whose connection can, or call laila.add_peer(address, secret) in the task"
         )
 
     def _check_pool(self, pool: object) -> None:
@@ -150,33 +172,19 @@ class RemoteMemory(MemoryApi):
     ) -> None:
         if future.persist:
             future.keep = self.communication.keep
-        if self._failover is None and len(future.ids) == 1:
+        if len(future.ids) == 1:
             link, route = self._route()
             future.driver = link
             if route is None and link.collect(future, pool, arguments):
                 return
         if self.communication.forked:
             raise Closed(FORKED)
-        if future.op is MEMORIZE:
-            heads, counts, buffers = split_records(arguments[1])
-            arguments = (future.ids, heads, counts)
-        self._submit(future, future.op, pool, arguments, buffers)
+        self.enqueue(future, *request_of(future, pool, arguments, buffers))
 
     def _call_versioned(self, future: VersionedFuture, pool: str | None) -> None:
         if self.communication.forked:
             raise Closed(FORKED)
-        self._submit(future, Opcode.INVOKE, SERVICE, *future.request.to_wire(pool))
-
-    def _submit(
-        self, future: CallFuture, op: Opcode, pool: str | None, arguments: Any, buffers: Sequence[Buffer]
-    ) -> None:
-        ids = future.ids and resolve_ids(future.ids, nicknames=future.op is not MEMORIZE)
-        if (failover := self._failover) is not None and future.op not in _NODE_OPS:
-            timeout = self.communication.limits.request_timeout
-            envelope = pack_call(op, pool, arguments, None)
-            failover.submit(future, lambda link: link.submit(envelope, buffers, future, timeout, ids))
-        else:
-            self.enqueue(future, op, pool, arguments, buffers, ids)
+        self.enqueue(future, *versioned_request_of(future, pool))
 
     def enqueue(
         self,
@@ -281,9 +289,7 @@ class Peer(RemoteMemory):
         address: The remote address of the link.
     """
 
-    _unlisted = (
-        "communication enqueue failover_address instance last_link link link_for_calls lost_at replaced"
-    )
+    _unlisted = "communication enqueue instance last_link link link_for_calls lost_at replaced"
 
     def __init__(self, communication: PeerOwner, global_id: str) -> None:
         super().__init__(communication)
@@ -296,11 +302,6 @@ class Peer(RemoteMemory):
         """The link before this one, while it may have calls in flight."""
         self.lost_at: float | None = None
         self.last_link: Link | None = None
-
-    @property
-    def failover_address(self) -> str:
-        """While this node is not connected, calls go to whichever node answers at this address; or ""."""
-        return "" if self._failover is None else self._failover.address
 
     @property
     def connected(self) -> bool:
@@ -355,8 +356,6 @@ class Peer(RemoteMemory):
 
     def _route(self) -> tuple[Link, list[str] | None]:
         link = self.link if self.replaced is None else self.link_for_calls
-        if link is None and self.failover_address:
-            link = self.communication.link_to(self.failover_address)
         if link is None:
             if self.communication.forked:
                 raise Closed(FORKED)
@@ -373,7 +372,7 @@ class Peer(RemoteMemory):
                 return (
                     f". The node at {self.address} has the new id {other.global_id}: use that, "
                     "or let the node keep its id with Policy(identity_dir=…). "
-                    "For a replicated pool behind a load balancer, use add_peer(…, failover=True)"
+                    "For a pool that several nodes serve, use laila.connect"
                 )
         return ""
 
@@ -418,7 +417,7 @@ class PeerTable(Mapping[str, Peer], HtmlRepr):
     had dialed this node stays listed for a while, so that its proxy works again when it returns.
     """
 
-    _unlisted = "admit attach clear detach expire may_close remove"
+    _unlisted = "admit are_expected attach clear detach expire listening may_close remove"
 
     def __init__(
         self, own_id: str, name: str, make: Callable[[str], Peer], trusts_name_of: Callable[[str], bool]
@@ -428,6 +427,10 @@ class PeerTable(Mapping[str, Peer], HtmlRepr):
         self._make = make
         self._trusts_name_of = trusts_name_of
         self._peers: dict[str, Peer] = {}
+        self._listening: dict[str, Link] = {}
+        """The links of the few peers that listen. Every client asks for those, and there may be thousands."""
+        self.are_expected = False
+        """Whether this node is configured with peers, even if none is connected."""
         self._lock = new_mutex()
 
     def __getitem__(self, key: str) -> Peer:
@@ -476,6 +479,18 @@ class PeerTable(Mapping[str, Peer], HtmlRepr):
         if len(matches) > 1:
             raise UnknownPeer(f"{len(matches)} peers have the name {target!r}; give the id of one")
         return matches[0] if matches else self[target]
+
+    def listening(self) -> dict[str, str]:
+        """Return the address of each connected peer that listens, by its id."""
+        addresses = {}
+        for peer_id, link in self._listening.copy().items():
+            assert link.peer is not None
+            with contextlib.suppress(BadConfig):  # a program may advertise anything
+                host, port = split_address(link.peer.listen)
+                if host in WILDCARDS:
+                    host = split_address(link.address)[0]
+                addresses[peer_id] = format_address(host, port)
+        return addresses
 
     # ---- adding links ----
 
@@ -526,6 +541,8 @@ class PeerTable(Mapping[str, Peer], HtmlRepr):
             peer.last_link = link
             peer.address = link.address
             peer.lost_at = None
+            if hello.listen:
+                self._listening[hello.node_id] = link
             return peer, old
 
     def _get_or_add(self, hello: Hello) -> Peer:
@@ -547,6 +564,8 @@ class PeerTable(Mapping[str, Peer], HtmlRepr):
         removed, unless `kept`.
         """
         with self._lock:
+            if self._listening.get(link.peer_id) is link:
+                del self._listening[link.peer_id]
             peer = self._peers.get(link.peer_id)
             if peer is None or peer.link is not link:
                 return None

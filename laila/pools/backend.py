@@ -37,6 +37,7 @@ T = TypeVar("T")
 
 MAX_KEY_BYTES = 65_536
 """Longest key, in bytes of UTF-8."""
+_LASTING = ("EACCES", "EDQUOT", "EFBIG", "EINVAL", "ENOENT", "ENOSPC", "ENOTSUP")
 MAYBE_CHANGED = "the change may have been made: check before trying again"
 """Ends the message of a StorageError if the outcome of the write is unknown."""
 REFUSALS = ("EACCES", "EBUSY", "EDQUOT", "ENOSPC", "EROFS")
@@ -155,6 +156,11 @@ class Backend(ABC):
     """Why `swap` is not atomic for other processes, if it is not."""
     spool: Spool | None = None
     """If a node has set this, the buffers of large records are extents of files, both when read and when written."""
+
+    @property
+    def whole(self) -> Backend:
+        """The backend of which this one is an application's part; otherwise this one."""
+        return self
 
     @abstractmethod
     def read(self, keys: Sequence[str]) -> list[Encoded | None]:
@@ -354,6 +360,10 @@ class Transactional(Versioned):
     """A backend whose writes all have one order. It expires records itself, and has an index of their names."""
 
     @abstractmethod
+    def of_application(self, application: str) -> Backend:
+        """Return the part that belongs to an application, with the keys of applications.py."""
+
+    @abstractmethod
     def transact(self, work: Callable[[Transaction], T], *, frees_space: bool = False) -> tuple[T, str]:
         """Run `work` until its reads hold when its writes are committed. Return its result, and their version."""
 
@@ -384,6 +394,13 @@ class Transactional(Versioned):
 def require_open(backend: Backend) -> None:
     if backend.closed:
         raise PoolClosed(f"{backend.owner} was closed", reason="closed", executed="no")
+
+
+def is_transient(error: LailaError) -> bool:
+    """Whether a call that has failed with this error may succeed a moment later, or on another node."""
+    if isinstance(error, StorageError) and error.reason in _LASTING:
+        return False
+    return error.retryable or isinstance(error, OutcomeUnknown)
 
 
 def may_have_run(error: LailaError) -> bool:

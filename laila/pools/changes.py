@@ -40,7 +40,7 @@ class Changes(Subscriptions):
     @property
     def reports_all_writes(self) -> bool:
         """Whether a server's feed is open. That of a directory does not see what other machines write."""
-        return self.feed_is_live and isinstance(self._backend, Served)
+        return self.feed_is_live and isinstance(self._backend.whole, Served)
 
     def pauses(self, *, patient: bool = False) -> Iterator[float]:
         """Yield the seconds before each read of a new subscriber, for the writes that nobody reports.

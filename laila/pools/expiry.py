@@ -28,7 +28,7 @@ from laila.codec import Encoded
 from laila.errors import Corrupt, LailaError
 from laila.pools.backend import EntrySummary, Transactional
 from laila.pools.entries import EXPIRING, MAX_TIME, deadline_of, retention_of, with_deadline
-from laila.pools.ids import COPY, EXPIRY, pin_key, split_reference
+from laila.pools.ids import APPLICATION_ENTRY, COPY, EXPIRY, pin_key, split_reference
 from laila.pools.listing import deadlines, matching
 from laila.pools.server_clock import ServerClock
 from laila.pools.variable_index import RecordStore, VariableIndex
@@ -199,7 +199,9 @@ class Expiry:
         """Remove all expired records, schedule the other expiring ones, and return how many were removed."""
         began = self.now()
         removed = 0
-        for key, deadline in deadlines(self._backend, self._backend.keys()):
+        # Only the pool of an application knows which of its entries a manifest keeps.
+        keys = [key for key in self._backend.keys() if not key.endswith(APPLICATION_ENTRY)]  # noqa: SIM118
+        for key, deadline in deadlines(self._backend, keys):
             if deadline and deadline > began:
                 self._schedule(key, deadline)
             elif deadline:

@@ -90,6 +90,8 @@ EXPIRY = "@expiry"
 """Selects the notice that a pool has expiring entries; see expiry.py."""
 TABLE_ROW = "@table_row"
 """Marks the records that are rows of the pool's table; see table.py."""
+APPLICATION_ENTRY = "@application_entry"
+"""Marks the records that belong to the pool of one application; see applications.py."""
 MAX_ID = 255
 """The maximum number of characters in the id of a variable with a history."""
 MAX_NICKNAMES = 10_000
@@ -103,7 +105,7 @@ _OF_MANIFESTS = (
 )
 _SELECTOR = (
     rf"@(?:evolution=-?[0-9]{{1,18}}|creation_timestamp=[0-9T:.+-]{{1,40}}|"
-    rf"index|expiry|table_row|{_OF_MANIFESTS})\Z"
+    rf"index|expiry|table_row|application_entry|{_OF_MANIFESTS})\Z"
 )
 
 
@@ -121,6 +123,19 @@ def split_reference(reference: str) -> tuple[str, str]:
 def selects(reference: str, *selectors: str) -> bool:
     """Whether a reference ends with a selector of one of these kinds, such as DIGEST."""
     return "@" in reference and split_reference(reference)[1].startswith(selectors)
+
+
+def application_entry(application: str, key: str) -> str:
+    """Return the key under which the whole pool has a record of an application. "" is no application."""
+    return f"{application}/{key}{APPLICATION_ENTRY}" if application else key
+
+
+def split_application_entry(stored: str) -> tuple[str, str]:
+    """Return the application of a key in the whole pool, or "", and the key as that application knows it."""
+    if not stored.endswith(APPLICATION_ENTRY):
+        return "", stored
+    application, _, key = stored.removesuffix(APPLICATION_ENTRY).partition("/")
+    return application, key
 
 
 def pin_key(key: str) -> str | None:

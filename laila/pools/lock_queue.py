@@ -100,9 +100,8 @@ class LockRequest(msgspec.Struct, array_like=True, frozen=True):
 
 
 class LockAnswers(NamedTuple):
-    """The request that each call was about, and the id of the table that has answered."""
+    """The request that each call was about."""
 
-    table: str
     requests: list[LockRequest | None]
 
 

@@ -104,7 +104,7 @@ class _Submission:
     def answer(self, position: int, request: LockRequest | None) -> None:
         self._answers[position] = request
         if len(self._answers) == self._count:
-            self.end(LockAnswers(self._queues.table_id, [self._answers[n] for n in range(self._count)]))
+            self.end(LockAnswers([self._answers[n] for n in range(self._count)]))
 
     def end(self, outcome: LockAnswers | Exception | None) -> None:
         if self._ending.acquire(blocking=False):
@@ -196,7 +196,7 @@ class LockQueues:
     """The locks in a table. Thread-safe. Its threads run only while there are calls."""
 
     def __init__(self, table: _QueueStorage, clock: Clock = SYSTEM) -> None:
-        self.table_id = ""
+        self._has_id = False
         self._table = table
         self._clock = clock
         self._timers = Timers(clock, "laila-lock-timers")
@@ -337,8 +337,8 @@ class LockQueues:
         raise Busy(f"others keep changing {lock.key} in {self._table.location}; try again")
 
     def _write(self, lock: _Lock, queue: LockQueue, now: _Moment) -> bool:
-        if not self.table_id:
-            self.table_id = self._table.info().id
+        if not self._has_id:  # this also refuses a table of an unknown format
+            self._has_id = bool(self._table.info().id)
         version = None
         if queue == LockQueue() and lock.version is not None:
             if not self._table.delete(lock.key, lock.version):
@@ -378,7 +378,7 @@ class LockQueues:
     def _now(self) -> _Moment:
         """Return the time. Raises the errors of the table, which is asked every few seconds."""
         if self._clock.boot() >= self._reading_ends:
-            self.table_id = self._table.stored_info().id
+            self._has_id = bool(self._table.stored_info().id)
             asked_at = self._clock.boot()
             earliest, latest = self._table.time_bounds()
             answered_at = self._clock.boot()

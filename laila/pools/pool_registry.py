@@ -18,6 +18,7 @@ from laila.errors import BadValue, Closed, UnknownPool
 from laila.pools.backends.memory import MemoryPool
 from laila.pools.base import Pool
 from laila.system.display.prompt import Facts, HtmlRepr
+from laila.system.name_rules import is_application_name
 
 ALPHA = "alpha"
 """Nickname of the default pool."""
@@ -59,7 +60,10 @@ class PoolRegistry(HtmlRepr):
             raise self._unknown(nickname) from None
 
     def find(self, name: str | None) -> tuple[str, Pool]:
-        """Return a nickname and the pool for a nickname or a pool's id. Raises UnknownPool."""
+        """Return a nickname and the pool for a nickname or a pool's id. Raises UnknownPool.
+
+        `NICKNAME/APPLICATION` gives that nickname, to which access rules apply, and the application's pool.
+        """
         pools = self._pools
         nickname = name or ALPHA
         if nickname in pools:
@@ -67,6 +71,9 @@ class PoolRegistry(HtmlRepr):
         for nickname, pool in pools.items():
             if pool.global_id == name:
                 return nickname, pool
+        nickname, _, application = (name or "").rpartition("/")
+        if nickname in pools and is_application_name(application):
+            return nickname, pools[nickname].application(application)
         raise self._unknown(name)
 
     def extend(

@@ -58,7 +58,7 @@ ANY_VERSION = "*"
 ARTIFACTS = "artifacts"
 """The space whose rows a replica also publishes as files."""
 APPLICATION_SEPARATOR = "@"
-"""Follows the space in the keys of an application: `tasks@shop/image-1` (tables/application_table.py)."""
+"""Follows the space in the keys of an application: `tasks@shop/image-1` (pools/application_table.py)."""
 FORMAT = b"table 1"
 _CONTENT = (ARTIFACTS, "agents", "tasks", "removed")
 _IDENTITY = "table/identity"
@@ -189,10 +189,6 @@ class Table(Closable):
     @abstractmethod
     def submit_lock_calls(self, calls: Sequence[LockCall], reply: Reply) -> Submission:
         """Make calls on the queues of locks once, without blocking. `reply` gets the outcome, unless this raises."""
-
-    def require_common(self, timeout: float) -> bool:
-        """Raise BadConfig if the nodes of an address serve different tables. Return False if too few have answered."""
-        return True
 
     def persist(self, call: Callable[[], T]) -> T:
         """Make a call on this table, and repeat it during an outage if the table does so with its own."""

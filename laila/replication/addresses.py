@@ -13,6 +13,7 @@ from __future__ import annotations
 import ipaddress
 import os
 import re
+import shlex
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import lru_cache
@@ -23,15 +24,17 @@ from laila.errors import BadConfig
 from laila.system.display.store_argument import StoreArgument
 from laila.system.files.home import expanded
 from laila.system.host_port import split_address
+from laila.system.name_rules import check_application_name
 
 Location = str | os.PathLike[str]
 Replicas = str | Sequence[Location]
 """The address of nodes, or a list of such addresses or of directories."""
 SCHEME = "laila://"
+OWN = f"{SCHEME}self/"
+"""The address of a node's own member, which it reaches without a link."""
 DEFAULT_STORE = "store"
 DEFAULT_POOL = "cluster"
 _HOST_PORT = re.compile(r"[^/]+:[0-9]{2,5}(/[^/]*)?")
-_APPLICATION = re.compile(r"[a-z0-9][a-z0-9_-]{0,39}")
 _EXAMPLE = f"{SCHEME}node1:7400,node2:7400,node3:7400"
 
 
@@ -42,7 +45,7 @@ class NodesAddress:
     Attributes:
         nodes: Each is HOST:PORT, or the name of a peer.
         name: The name of a pool or of a replica on those nodes.
-        application: The application that has a store, agents and locks of its own there, or "".
+        application: The application that has entries, a store, agents and locks of its own there, or "".
     """
 
     nodes: tuple[str, ...]
@@ -67,11 +70,8 @@ class NodesAddress:
             if ":" in node:
                 split_address(node)
         address = cls(nodes, *path) if path else cls(nodes, default_name)
-        if address.application and not is_application_name(address.application):
-            raise BadConfig(
-                f"{address.application[:80]!r} cannot name an application; use up to 40 lowercase letters, digits, "
-                "'-' and '_'"
-            )
+        if address.application:
+            check_application_name(address.application)
         return address
 
     def members(self) -> list[str]:
@@ -105,11 +105,9 @@ def joined_address(replicas: Sequence[str]) -> str:
 
 def replicas_command(replicas: Sequence[str], action: str, *arguments: str) -> str:
     """Return `laila replicas ACTION` for these replicas, as a message advises it."""
+    if OWN in replicas:  # the message goes to a client, which may know the nodes by any address
+        return f"`{shlex.join(['laila', 'replicas', *action.split(), *arguments])}` on one of the nodes"
     return StoreArgument(joined_address(replicas)).command(f"replicas {action}", *arguments)
-
-
-def is_application_name(text: str) -> bool:
-    return _APPLICATION.fullmatch(text) is not None
 
 
 def address_of(location: Location) -> str:

@@ -253,11 +253,13 @@ def locks_on_nodes(topology: Topology) -> bool:
 
 def has_usable_store(topology: Topology) -> bool:
     """Whether the nodes have a store, and let the lab's clients call its replicas."""
-    from laila.replication.links import SERVICE  # most client programs need no replication
+    from laila.peering.services import REPLICA_SERVICE  # most client programs need no services
 
     store = store_of(topology)
     return (
-        bool(store) and f"service:{SERVICE}{store}" not in denied(topology) and not has_real_store(topology)
+        bool(store)
+        and f"service:{REPLICA_SERVICE}{store}" not in denied(topology)
+        and not has_real_store(topology)
     )
 
 

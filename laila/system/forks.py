@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import contextlib
 import os
+import threading
 import weakref
-from typing import Any, TypeVar
+from typing import Any, Generic, Protocol, TypeVar
 
+from laila.errors import Closed
 from laila.system.green_threads import threads_are_green
 
 Lock = TypeVar("Lock")
@@ -22,6 +24,51 @@ def unlocked_in_child(lock: Lock) -> Lock:
     """Return this `threading` lock, set up to be released in a forked child, where its holder does not exist."""
     _locks.add(lock)
     return lock
+
+
+class _Resource(Protocol):
+    def close(self) -> None: ...
+
+
+Resource = TypeVar("Resource", bound=_Resource)
+Resource_co = TypeVar("Resource_co", bound=_Resource, covariant=True)
+
+
+class _Opener(Protocol[Resource_co]):
+    def __call__(self, *, is_forked: bool) -> Resource_co: ...
+
+
+class PerProcess(Generic[Resource]):
+    """A resource that each process opens for itself, when it first calls this object. Thread-safe."""
+
+    def __init__(self, open: _Opener[Resource]) -> None:
+        self._open = open
+        self._lock = unlocked_in_child(threading.RLock())
+        self._creator = os.getpid()
+        self._opened: tuple[int, Resource] | None = None
+        self.closed = False
+
+    def __call__(self) -> Resource:
+        """Return the resource of this process. Raises Closed."""
+        opened = self._opened
+        if opened is not None and opened[0] == os.getpid():
+            return opened[1]
+        with self._lock:
+            if self._opened is None or self._opened[0] != os.getpid():
+                if self.closed:
+                    raise Closed("this connection was closed; connect again")
+                if self._opened is not None:
+                    inherited.append(self._opened)
+                self._opened = os.getpid(), self._open(is_forked=os.getpid() != self._creator)
+            return self._opened[1]
+
+    def close(self) -> None:
+        """Close the resource, if this process has opened one."""
+        with self._lock:
+            self.closed = True
+            opened = self._opened
+        if opened is not None and opened[0] == os.getpid():
+            opened[1].close()
 
 
 def _after_fork() -> None:

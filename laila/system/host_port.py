@@ -4,6 +4,9 @@ from __future__ import annotations
 
 from laila.errors import BadConfig
 
+WILDCARDS = {"0.0.0.0": "127.0.0.1", "::": "::1"}  # noqa: S104 -- mapped away from, never bound here
+"""The hosts that stand for every interface, each with its loopback address."""
+
 
 def split_address(text: str, example: str = "node2:7400", *, any_port: bool = False) -> tuple[str, int]:
     """Return the host, without brackets, and the port. Port 0 requires `any_port`.

@@ -6,16 +6,20 @@ import errno
 import hashlib
 import os
 import secrets
+import shlex
 import uuid
 from pathlib import Path
 
+from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives import serialization
-from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
 
-from laila.errors import BadConfig, StorageError
+from laila.errors import AuthenticationFailed, BadConfig, StorageError
 from laila.system.files.paths import local_path
 
 KEY_FILE = "identity.key"
+_DELEGATION = b"laila delegation, version 1\0"
+_KEY_SIZE = 32
 
 
 def node_id(public_key: bytes) -> str:
@@ -24,6 +28,20 @@ def node_id(public_key: bytes) -> str:
     digest[6] = digest[6] & 0x0F | 0x80
     digest[8] = digest[8] & 0x3F | 0x80
     return str(uuid.UUID(bytes=bytes(digest)))
+
+
+def principal_of(delegation: bytes, delegate: str) -> str:
+    """Return the id of the key that has signed this delegation to the node `delegate`. Raises AuthenticationFailed."""
+    key = delegation[:_KEY_SIZE]
+    try:
+        Ed25519PublicKey.from_public_bytes(key).verify(
+            delegation[_KEY_SIZE:], _DELEGATION + delegate.encode()
+        )
+    except (InvalidSignature, ValueError):
+        raise AuthenticationFailed(
+            f"node {delegate} claims to act for a key that has not signed that"
+        ) from None
+    return node_id(key)
 
 
 class Identity:
@@ -40,6 +58,14 @@ class Identity:
         """Return the private key, which is unencrypted unless a password is given."""
         cipher = serialization.BestAvailableEncryption(password) if password else serialization.NoEncryption()
         return self.key.private_bytes(serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, cipher)
+
+    def delegation(self, delegate: str) -> bytes:
+        """Return the proof that the node with the id `delegate` acts for this key.
+
+        Two links with one id would be taken for the same node. So each process of an application connects with a key
+        of its own, and shows this proof, which is useless to anyone without that key.
+        """
+        return self.key.public_key().public_bytes_raw() + self.key.sign(_DELEGATION + delegate.encode())
 
     @classmethod
     def ephemeral(cls) -> Identity:
@@ -71,6 +97,18 @@ class Identity:
         if not isinstance(key, Ed25519PrivateKey):
             raise BadConfig(f"{path} holds a key that is not an Ed25519 key")
         return cls(key)
+
+
+def client_identity(directory: str | os.PathLike[str] | None) -> Identity | None:
+    """Return the key for which a client acts: that in `directory`, or else in LAILA_IDENTITY_DIR. Raises BadConfig."""
+    directory = directory or os.environ.get("LAILA_IDENTITY_DIR")
+    if not directory:
+        return None
+    if not os.access(Path(directory, KEY_FILE), os.R_OK):  # no rule would know a new key
+        raise BadConfig(
+            f"{directory} has no key that this user can read; create one with `laila id {shlex.quote(str(directory))}`"
+        )
+    return Identity.load_or_create(directory)
 
 
 def _create(path: Path) -> None:

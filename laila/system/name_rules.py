@@ -12,7 +12,7 @@ import re
 import unicodedata
 from pathlib import Path
 
-from laila.errors import BadName
+from laila.errors import BadConfig, BadName
 
 MAX_BYTES = 120
 """Bytes of a name. The rest of the 255 bytes of a file name is for suffixes, and for file systems that encrypt or
@@ -20,6 +20,7 @@ escape names.
 """
 _PLAIN = re.compile(rf"[\w@+=,~][\w@+=,~.\-]{{0,{MAX_BYTES - 1}}}(?<!\.)", re.ASCII)
 """A fast path that matches most valid names."""
+_APPLICATION = re.compile(r"[a-z0-9][a-z0-9_-]{0,39}")
 _REFUSED = re.compile(r"[/\\\0-\x1f\x7f:*?\"<>|]")
 
 
@@ -42,6 +43,19 @@ def check_name(kind: str, name: object) -> str:
 def is_name(text: str) -> bool:
     """Whether `check_name` accepts a name."""
     return not _problem(text)
+
+
+def is_application_name(text: str) -> bool:
+    return _APPLICATION.fullmatch(text) is not None
+
+
+def check_application_name(text: str) -> str:
+    """Return the name of an application if it is valid. Raises BadConfig."""
+    if not is_application_name(text):
+        raise BadConfig(
+            f"{text[:80]!r} cannot name an application; use up to 40 lowercase letters, digits, '-' and '_'"
+        )
+    return text
 
 
 def refuse_case_clash(path: Path, name: str, other: str) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import re
+from abc import ABC, abstractmethod
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
@@ -13,20 +14,58 @@ from typing import TYPE_CHECKING, TypeAlias
 from laila.errors import BadConfig
 from laila.system.clock import SYSTEM, Clock
 from laila.system.files.paths import local_path
-from laila.system.keyring import Secret
+from laila.system.keyring import Keyring, Secret, cluster_keyring
+from laila.system.name_rules import check_application_name
+from laila.system.servers.server_address import split
 
 if TYPE_CHECKING:
     from laila.peering.policy import Policy
     from laila.pools.base import Pool
     from laila.pools.table import Table, TableInfo
+    from laila.system.identity import Identity
     from laila.tables.retrying_table import RetryingTable
 
-Storage: TypeAlias = "str | os.PathLike[str] | Pool"
-"""A directory, a pool, or the address of a pool."""
+Storage: TypeAlias = "str | os.PathLike[str] | Pool | TableSource"
+"""A directory, a pool, the address of a pool, or a connection to one."""
 _SCHEME = re.compile(r"([A-Za-z][A-Za-z0-9+.-]*)://")
 _CHOICES = (
     "a directory, a pool, postgresql://USER@HOST/DATABASE, s3://BUCKET/PREFIX or laila://HOST:PORT/POOL"
 )
+
+
+class TableSource(ABC):
+    """What stores and agents need of a connection (laila/connection), which lends them its links."""
+
+    _keyring: Keyring | None
+    _identity: Identity | None
+
+    @abstractmethod
+    def _table(self, *, create: bool) -> RetryingTable:
+        """Return a table that has contacted no server yet, and whose `close` leaves the connection open."""
+
+    @abstractmethod
+    def _table_opener(self) -> Callable[[], RetryingTable]:
+        """Return what `table_opener` does."""
+
+
+def secret_for(storage: Storage, secret: Secret | None) -> Keyring | None:
+    """Return the keyring of a store or an agent: the one that it was given, or that of its connection."""
+    if secret is None and isinstance(storage, TableSource):
+        return storage._keyring
+    return cluster_keyring(secret)
+
+
+def identity_for(storage: Storage) -> Identity | None:
+    """Return the key with which the stores and agents of a connection sign by default, if it has one."""
+    return storage._identity if isinstance(storage, TableSource) else None
+
+
+def split_application(address: str) -> tuple[str, str]:
+    """Return the address of a server without its option `application`, and that option. Raises BadConfig."""
+    options, whole = split("a pool", address, ("application",), {})
+    if "application" not in options:
+        return address, ""
+    return whole, check_application_name(options["application"])
 
 
 def directory_of(storage: Storage, locks: object = None) -> Path | None:
@@ -64,21 +103,26 @@ def open_table(
     """
     from laila.tables.retrying_table import RetryingTable  # a store on a directory needs no pools
 
+    if isinstance(storage, TableSource):
+        return storage._table(create=create)
     with contextlib.ExitStack() as opened:
         if isinstance(storage, str) and storage.startswith("laila://"):
+            from laila.pools.application_table import table_of
             from laila.replication.addresses import DEFAULT_POOL, NodesAddress
-            from laila.tables.application_table import table_of
             from laila.tables.node_table import NodeTable
 
             address = NodesAddress.parse(storage, DEFAULT_POOL)
-            nodes = table_of(opened.enter_context(NodeTable(address, secret, policy)), address.application)
+            table = table_of(
+                opened.enter_context(NodeTable.open(address, secret, policy)), address.application
+            )
             # Nodes may start together with their applications.
-            info = None if lazily else _info(RetryingTable(nodes, clock=clock), create=create)
-            return RetryingTable(nodes, info, opened.pop_all().close, clock)
-        pool = opened.enter_context(open_pool(storage)) if isinstance(storage, str) else _checked(storage)
-        table = pool.table
-        info = None if lazily else _info(table, create=create)
-        return RetryingTable(table, info, opened.pop_all().close, clock)
+            info = None if lazily else _info(RetryingTable(table, clock=clock), create=create)
+        else:
+            table = (
+                opened.enter_context(open_pool(storage)) if isinstance(storage, str) else _checked(storage)
+            ).table
+            info = None if lazily else _info(table, create=create)
+        return RetryingTable(table, info, opened.pop_all().close, clock, create=create)
 
 
 def _info(table: Table, *, create: bool) -> TableInfo:
@@ -89,6 +133,8 @@ def table_opener(storage: Storage, secret: Secret | None) -> Callable[[], Retryi
     """Return a picklable function that opens the same table in another process, or None if no other can."""
     if isinstance(storage, str):
         return partial(open_table, storage, secret)
+    if isinstance(storage, TableSource):
+        return storage._table_opener()
     opener = _checked(storage).opener
     return None if opener is None else partial(_table_of_new_pool, opener)
 
@@ -101,15 +147,15 @@ def _table_of_new_pool(opener: Callable[[], Pool]) -> RetryingTable:
 
 
 def open_pool(address: str) -> Pool:
-    """Return the pool at the address of a server. Raises BadConfig."""
+    """Return the pool at the address of a server, which may have the option `application`. Raises BadConfig."""
     from laila import pools
 
     scheme = address.partition("://")[0] if _SCHEME.match(address) else ""
-    if scheme in ("postgresql", "postgres"):
-        return pools.PostgresPool(address)
-    if scheme == "s3":
-        return pools.S3Pool(address)
-    raise BadConfig(f"artifacts and agents cannot be kept at {scheme}://…; use {_CHOICES}")
+    if scheme not in ("postgresql", "postgres", "s3"):
+        raise BadConfig(f"artifacts and agents cannot be kept at {scheme}://…; use {_CHOICES}")
+    whole, application = split_application(address)
+    pool = pools.S3Pool(whole) if scheme == "s3" else pools.PostgresPool(whole)
+    return pool.only_application(application) if application else pool
 
 
 def _checked(pool: object) -> Pool:

@@ -8,13 +8,13 @@ from __future__ import annotations
 
 import math
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import TypeVar
 
 from laila.codec import Buffer
-from laila.errors import Closed, LailaError, OutcomeUnknown, QuorumLost, StorageError
-from laila.pools.backend import MAYBE_CHANGED, may_have_run
+from laila.errors import Closed, LailaError, OutcomeUnknown
+from laila.pools.backend import MAYBE_CHANGED, is_transient, may_have_run
 from laila.pools.lock_queue import LockCall, Reply, Submission
 from laila.pools.table import ListedRow, StoredRow, Table, TableInfo
 from laila.system.clock import SYSTEM, Clock
@@ -27,7 +27,6 @@ MAX_OUTAGE = 30.0
 _FIRST_PAUSE = 0.01
 _MAX_PAUSE = 1.0
 _PAUSE_AFTER_WAIT = 0.25
-_LASTING = ("EACCES", "EDQUOT", "EFBIG", "EINVAL", "ENOENT", "ENOSPC", "ENOTSUP")
 
 
 class Overwritten(OutcomeUnknown):
@@ -53,15 +52,41 @@ def between_calls(action: Callable[[], None]) -> None:
         _calls.deferred.append(action)
 
 
-def is_transient(error: LailaError) -> bool:
-    """Whether a call that has failed with this error may succeed a moment later, or on another node."""
-    if isinstance(error, StorageError) and error.reason in _LASTING:
-        return False
-    return error.retryable or isinstance(error, OutcomeUnknown | QuorumLost)
+class Outage:
+    """Tells for how long calls have been failing. Once that exceeds `limit` seconds, each is tried only once."""
+
+    def __init__(self, limit: float | None, clock: Clock = SYSTEM) -> None:
+        self._limit = limit
+        self._clock = clock
+        self._first_failure = -math.inf
+        self._last_failure = -math.inf
+
+    def allows_retry(self, call_began: float) -> bool:
+        """Note a failure, and return whether neither this call nor all calls have been failing for too long."""
+        limit = MAX_OUTAGE if self._limit is None else self._limit
+        if call_began - self._last_failure > limit:
+            self._first_failure = call_began
+        now = self._clock.now()
+        self._last_failure = now
+        return now - min(self._first_failure, call_began) < limit
+
+    def end(self) -> None:
+        self._last_failure = -math.inf
+
+
+def retry_pauses() -> Iterator[float]:
+    """Yield the seconds to wait before each further attempt."""
+    pause = _FIRST_PAUSE
+    while True:
+        yield pause
+        pause = min(2 * pause, _MAX_PAUSE)
 
 
 class RetryingTable(Table):
-    """Repeats the calls on another table. `on_close` releases that one. A closed table raises Closed."""
+    """Repeats the calls on another table. `on_close` releases that one. A closed table raises Closed.
+
+    With `create`, its first call gives a new table its id, and checks its format. `max_outage` replaces `MAX_OUTAGE`.
+    """
 
     def __init__(
         self,
@@ -69,6 +94,9 @@ class RetryingTable(Table):
         info: TableInfo | None = None,
         on_close: Callable[[], None] = lambda: None,
         clock: Clock = SYSTEM,
+        *,
+        create: bool = False,
+        max_outage: float | None = None,
     ) -> None:
         self.location = table.location
         self.argument = table.argument
@@ -77,11 +105,11 @@ class RetryingTable(Table):
         self._on_close = on_close
         self._clock = clock
         self._closed = False
-        self._first_failure = -math.inf
-        self._last_failure = -math.inf
+        self._must_create = create and info is None
+        self._outage = Outage(max_outage, clock)
 
     def info(self) -> TableInfo:
-        return self._info or self._repeat(self._table.info)
+        return self._info or self._repeat(lambda: self._info or self._table.info())
 
     def stored_info(self) -> TableInfo:
         return self._info or self._repeat(self._table.stored_info)
@@ -144,9 +172,6 @@ class RetryingTable(Table):
         self._clock.sleep(max(0.0, min(_PAUSE_AFTER_WAIT, deadline - self._clock.now())))
         return False
 
-    def require_common(self, timeout: float) -> bool:
-        return self._table.require_common(timeout)
-
     def submit_lock_calls(self, calls: Sequence[LockCall], reply: Reply) -> Submission:
         return self._once(partial(self._table.submit_lock_calls, calls, reply))
 
@@ -166,35 +191,29 @@ class RetryingTable(Table):
 
         For a write, `doubts` collects the errors of the attempts that may have taken effect.
         """
-        pause = _FIRST_PAUSE
+        pauses = retry_pauses()
         began = self._clock.now()
         while True:
             try:
+                if self._must_create:
+                    self._info = self._once(self._table.info)
+                    self._must_create = False
                 result = self._once(call)
             except LailaError as error:
-                if doubts is not None and may_have_run(error):
+                if doubts is not None and may_have_run(error) and not self._must_create:
                     doubts.append(error)
                 if self._closed:
                     raise Closed(
                         f"{self.location} was closed" + (f"; {MAYBE_CHANGED}" if doubts else "")
                     ) from None
-                if not (is_transient(error) and self._outage(began) < MAX_OUTAGE):
+                if not (is_transient(error) and self._outage.allows_retry(began)):
                     if doubts and not may_have_run(error):
                         raise OutcomeUnknown(f"{error}; {MAYBE_CHANGED}") from error
                     raise
             else:
-                self._last_failure = -math.inf
+                self._outage.end()
                 return result
-            self._clock.sleep(pause)
-            pause = min(2 * pause, _MAX_PAUSE)
-
-    def _outage(self, call_began: float) -> float:
-        """Note a failure, and return the seconds for which this call, or all calls, have been failing."""
-        if call_began - self._last_failure > MAX_OUTAGE:
-            self._first_failure = call_began
-        now = self._clock.now()
-        self._last_failure = now
-        return now - min(self._first_failure, call_began)
+            self._clock.sleep(next(pauses))
 
     def _once(self, call: Callable[[], T]) -> T:
         if self._closed:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from contextlib import closing
 from functools import cached_property
 
+from laila.connection import Connection
 from laila.errors import BadConfig, LabError
 from laila.lab.drivers.base import ALIVE, NodeState
 from laila.lab.drivers.client_connection import RemoteClient
@@ -16,6 +17,7 @@ from laila.selfcheck.commands import command, common_options
 from laila.selfcheck.nodes import CLUSTER, common_stores, shared_pools
 from laila.selfcheck.stateless.system import StatelessSystem
 from laila.selfcheck.system import LailaSystem
+from laila.tables.retrying_table import MAX_OUTAGE
 
 
 class Cluster:
@@ -26,11 +28,8 @@ class Cluster:
 
     Example:
         def test_it_is_shared(cluster):
-            with laila.SharedArtifactStore(cluster.address, secret=cluster.credential) as store:
-                assert store.names() == []
-            with laila.locks.connect(cluster.address, secret=cluster.credential) as locks, locks.lock("stock"):
-                ...
-            peer = laila.add_peer(cluster.peer_address, cluster.credential)
+            with cluster.connect("shop") as shop, shop.lock("stock"):
+                assert shop.update("stock", lambda count: count + 1, default=0).data == 1
 
     Args:
         lab: A running lab.
@@ -53,9 +52,22 @@ class Cluster:
         names = self._topology.clients_on if self._is_stateless else self._topology.system_names
         return {name: self._lab.nodes[name] for name in names}
 
+    def connect(self, application: str = "", *, timeout: float = MAX_OUTAGE) -> Connection:
+        """Return `laila.connect` for these nodes, with the write credential. The caller must close it.
+
+        Args:
+            application: The name at the end of your service's LAILA_STORE, if it has one.
+            timeout: Seconds for which a call waits for the nodes.
+
+        Raises:
+            BadConfig: The nodes share no pool.
+        """
+        address = f"{self.address}/{application}" if application else self.address
+        return Connection(address, secret=self.credential, timeout=timeout)
+
     @property
     def address(self) -> str:
-        """`laila://HOST:PORT,…/cluster`, for `SharedArtifactStore`, `DistributedAgent` and `laila.locks.connect`.
+        """`laila://HOST:PORT,…/cluster`, the address that `laila.connect` takes.
 
         Raises:
             BadConfig: The nodes share no pool.

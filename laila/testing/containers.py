@@ -27,7 +27,7 @@ from laila.lab.drivers.docker.endpoint import EngineEndpoint
 from laila.lab.drivers.docker.images import ImageBuilder
 from laila.replication.pool import ReplicatedPool
 from laila.selfcheck.images import NODE
-from laila.selfcheck.nodes import DEFAULT_POOLS, STATE_DIR, STORE
+from laila.selfcheck.nodes import CLUSTER, DEFAULT_POOLS, STATE_DIR, STORE
 from laila.stores.replicated.store import ReplicatedStore
 from laila.system.host_port import format_address
 from laila.system.secret import check_secret, new_secret
@@ -50,9 +50,8 @@ class LailaContainer(DockerContainer):
     Configure the node through its environment, as in `.with_env("LAILA_POOLS", "scratch=memory")`.
 
     Example:
-        with LailaContainer() as node:
-            peer = laila.add_peer(node.get_connection_url(), node.secret)
-            laila.memorize(laila.constant(42, nickname="answer"), policy=peer).wait()
+        with LailaContainer() as node, laila.connect(node.get_connection_url(), secret=node.secret) as cluster:
+            cluster.memorize(laila.constant(42, nickname="answer")).wait()
 
     Args:
         image: The node's image. The default one is built from the installed package on first use.
@@ -99,6 +98,10 @@ class LailaContainer(DockerContainer):
         _Ready().wait_until_ready(self)
 
     def get_connection_url(self) -> str:
+        """Return the address for `laila.connect` and LAILA_STORE, such as `laila://localhost:32768/cluster`."""
+        return f"laila://{self._address(_PEER_PORT)}/{CLUSTER}"
+
+    def get_peer_url(self) -> str:
         """Return the node's address for `laila.add_peer`, such as `tcp://localhost:32768`."""
         return f"tcp://{self._address(_PEER_PORT)}"
 
@@ -127,8 +130,8 @@ class LailaCluster:
     As a context manager, it starts the nodes on entry and removes them on exit.
 
     Example:
-        with LailaCluster(3) as cluster, cluster.get_store() as store:
-            store.save("notes", artifact)
+        with LailaCluster(3) as nodes, laila.connect(nodes.get_connection_url(), secret=nodes.secret) as cluster:
+            cluster.artifacts.save("notes", artifact)
 
     Args:
         size: The number of nodes.
@@ -187,6 +190,13 @@ class LailaCluster:
         if cleanup is not None:
             cleanup.close()
 
+    def get_connection_url(self) -> str:
+        """Return the address for `laila.connect` and LAILA_STORE. Raises LabError if a node is down.
+
+        It lists all nodes, because the names by which they know each other exist only in their network.
+        """
+        return f"laila://{','.join(node._address(_PEER_PORT) for node in self.nodes.values())}/{CLUSTER}"
+
     def get_replica_urls(self) -> list[str]:
         """Return the addresses of all replicas, for a `ReplicatedStore`. Raises LabError if a node is down."""
         return [node.get_replica_url() for node in self.nodes.values()]
@@ -216,7 +226,7 @@ def _store_settings(hosts: Collection[str]) -> dict[str, str]:
     # `start` creates the store of a single node.
     initial = f"@{'+'.join(members)}" if len(members) > 1 else ""
     return {
-        "LAILA_POOLS": ",".join([*pools, f"cluster=replicated:{STORE}{initial}"]),
+        "LAILA_POOLS": ",".join([*pools, f"{CLUSTER}=replicated:{STORE}{initial}"]),
         "LAILA_STORE": f"laila://{','.join(members)}/{STORE}",
     }
 

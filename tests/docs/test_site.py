@@ -91,7 +91,7 @@ def test_the_readme_fits_two_screens_and_has_one_test_and_three_examples() -> No
     marks = [block.mark for block in pages.blocks("README.md") if block.language == "python"]
     assert marks == ["run", "run", "run", "run by"]
     first_screen = "\n".join(text.splitlines()[:40])
-    for part in ("(images/)", "(compose/)", "(k8s/)", "(tests/integration/)", "laila.memorize("):
+    for part in ("(images/)", "(compose/)", "(k8s/)", "(tests/integration/)", "laila.connect("):
         assert part in first_screen
 
 

@@ -52,7 +52,7 @@ def test_the_workers_serve_the_producer_across_a_restart_of_their_node(tmp_path:
     address = f"127.0.0.1:{free_port()}"
     environ = {name: value for name, value in os.environ.items() if not name.startswith(("LAILA_", "XDG_"))}
     environ |= {"LAILA_SECRET_FILE": str(tmp_path / "secret"), "HOME": str(tmp_path)}
-    client = environ | {"LAILA_NODE": address}
+    client = environ | {"LAILA_STORE": f"laila://{address}/cluster/words"}
     with contextlib.ExitStack() as stack:
         node = start_node(tmp_path / "first.log")
         worker = stack.enter_context(Forked([sys.executable, "-c", WORKER], env=client))

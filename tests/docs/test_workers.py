@@ -25,7 +25,7 @@ from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.real, DATA_PACKAGES]
 PROGRAMS = {block.section: block.text for block in pages.blocks("docs/library/workers.md")}
-CONNECTIONS = {"node": "Connect to a node", "replicas": "Use a replicated pool"}
+POOLS = {"node": "alpha", "replicas": "cluster/shop"}
 FILES = {"PyTorch DataLoader": "train.py", "Dask": "squares.py", "gunicorn": "web.py"}
 Start = Callable[..., "subprocess.Popen[str]"]
 
@@ -50,23 +50,24 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, str]
         for name, address in addresses.items():
             argv = [sys.executable, "-m", "laila.cli.main", "node", "--name", name, "--listen", address]
             argv += ["--status", "127.0.0.1:0", "--replicas", f"store={folder / name}"]
+            argv += ["--pools", f"cluster=replicated:store@{'+'.join(addresses.values())}"]
             log = stack.enter_context((folder / f"{name}.log").open("w"))
             stack.callback(stack.enter_context(Forked(argv, env=environ, stderr=log)).kill)
         wait_until(lambda: all('"ready"' in log.read_text() for log in folder.glob("*.log")))
-        replicas = f"laila://{','.join(addresses.values())}/store"
-        yield environ | {"LAILA_NODE": addresses["a"], "LAILA_STORE": replicas}
+        yield environ | {"NODE": addresses["a"]}
 
 
-@pytest.fixture(params=CONNECTIONS)
+@pytest.fixture(params=POOLS)
 def start(request: pytest.FixtureRequest, cluster: dict[str, str], tmp_path: Path) -> Iterator[Start]:
     """A function that starts Python in a folder with the page's files."""
-    for section, name in {CONNECTIONS[request.param]: "connection.py", **FILES}.items():
+    environ = cluster | {"LAILA_STORE": f"laila://{cluster['NODE']}/{POOLS[request.param]}"}
+    for section, name in FILES.items():
         (tmp_path / name).write_text(PROGRAMS[section])
     with ExitStack() as stack:
 
         def start(*arguments: str, **options: Any) -> subprocess.Popen[str]:
             options |= {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE, "text": True}
-            process = subprocess.Popen([sys.executable, *arguments], cwd=tmp_path, env=cluster, **options)
+            process = subprocess.Popen([sys.executable, *arguments], cwd=tmp_path, env=environ, **options)
             stack.callback(stack.enter_context(process).terminate)
             return process
 
@@ -94,7 +95,7 @@ def test_dask_tasks_read_and_write(start: Start) -> None:
     assert output(start("squares.py")) == [str(sum(n * n for n in range(32)))]
 
 
-@pytest.mark.thorough(but=["node-preload"])
+@pytest.mark.thorough(but=["replicas-preload"])
 @pytest.mark.parametrize("options", [[], ["--preload"]], ids=["plain", "preload"])
 def test_gunicorn_counts_every_visit_while_its_workers_are_replaced(start: Start, options: list[str]) -> None:
     need("gunicorn")

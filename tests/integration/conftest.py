@@ -24,6 +24,7 @@ PEERING = "symmetric_peering"
 LOCKING = "file_locking"
 REPLICAS = "replica_consistency"
 AGENTS = "artifacts_and_agents"
+ADDRESS = "one_address"
 
 
 @dataclass(frozen=True)
@@ -36,19 +37,27 @@ class Deployment:
 
 
 DEPLOYMENTS = (
-    Deployment("processes", "process", "promises", (PEERING, LOCKING, REPLICAS)),
+    Deployment("processes", "process", "promises", (PEERING, LOCKING, REPLICAS, ADDRESS)),
     Deployment(
-        "compose-replicated", "compose", "compose/replicated.yaml", (PEERING, LOCKING, REPLICAS, AGENTS)
+        "compose-replicated",
+        "compose",
+        "compose/replicated.yaml",
+        (PEERING, LOCKING, REPLICAS, AGENTS, ADDRESS),
     ),
     Deployment("compose-shared-volume", "compose", "compose/shared-volume.yaml", (PEERING, LOCKING)),
-    Deployment("compose-stateless", "compose", "compose/stateless.yaml", (PEERING, LOCKING, AGENTS)),
+    Deployment("compose-stateless", "compose", "compose/stateless.yaml", (PEERING, LOCKING, AGENTS, ADDRESS)),
     Deployment("seaweedfs", "process", "tests/integration/s3.toml", (AGENTS,)),
-    Deployment("LailaCluster", "testcontainers", "", (PEERING, REPLICAS)),
+    Deployment("LailaCluster", "testcontainers", "", (PEERING, REPLICAS, ADDRESS)),
     Deployment(
-        "chart-replicated", "kubernetes", "k8s/lab/chart-replicated.toml", (PEERING, LOCKING, REPLICAS)
+        "chart-replicated",
+        "kubernetes",
+        "k8s/lab/chart-replicated.toml",
+        (PEERING, LOCKING, REPLICAS, ADDRESS),
     ),
     Deployment("chart-shared-volume", "kubernetes", "k8s/lab/chart-shared-volume.toml", (PEERING, LOCKING)),
-    Deployment("overlay-replicated", "kubernetes", "k8s/lab/replicated.toml", (PEERING, LOCKING, REPLICAS)),
+    Deployment(
+        "overlay-replicated", "kubernetes", "k8s/lab/replicated.toml", (PEERING, LOCKING, REPLICAS, ADDRESS)
+    ),
     Deployment("overlay-shared-volume", "kubernetes", "k8s/lab/shared-volume.toml", (PEERING, LOCKING)),
 )
 

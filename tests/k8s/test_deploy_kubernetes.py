@@ -35,13 +35,13 @@ spec:
             - python3
             - -c
             - |
-              import os, laila
-              cluster = laila.peers[laila.add_peer(os.environ["LAILA_NODE"], failover=True)]
+              import laila
+              cluster = laila.connect()
               entry = laila.constant("hello", nickname="greeting")
-              cluster.memorize(entry, pool="cluster").wait()
-              print(cluster.remember(entry.global_id, pool="cluster").data)
+              cluster.memorize(entry).wait()
+              print(cluster.remember(entry.global_id).data)
           env:
-            - {name: LAILA_NODE, value: "laila:7400"}
+            - {name: LAILA_STORE, value: "laila://laila:7400/cluster"}
             - {name: LAILA_SECRET_FILE, value: /run/secrets/laila/secret}
             - {name: LAILA_ALSO_ACCEPT, value: /run/secrets/laila/also-accept}
           volumeMounts:

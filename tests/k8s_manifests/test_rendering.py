@@ -115,9 +115,9 @@ def test_the_job_of_workers_is_valid_and_reaches_the_nodes_of_the_chart() -> Non
     policy = chart.one("NetworkPolicy")["spec"]
     namespace = {"kubernetes.io/metadata.name": NAMESPACE}
     (port,) = chart.named("Service", "laila")["spec"]["ports"]
-    assert {"name": "STORAGE", "value": f"laila://laila:{port['port']}/cluster"} in pod["spec"]["containers"][
-        0
-    ]["env"]
+    assert {"name": "LAILA_STORE", "value": f"laila://laila:{port['port']}/cluster"} in pod["spec"][
+        "containers"
+    ][0]["env"]
     assert admits(policy, "ingress", namespace, pod["metadata"]["labels"], port["port"], namespace)
     assert pod["spec"]["securityContext"] == chart.pod["securityContext"]
 

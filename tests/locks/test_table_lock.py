@@ -17,7 +17,7 @@ import pytest
 
 import laila
 from laila.errors import LockRefused, LockUnavailable
-from laila.locks import LockService, connect, table_lock
+from laila.locks import LockService, connect
 from laila.locks.lock_server import ServerSettings
 from laila.locks.table_lock import TableService
 from laila.pools import FilesystemPool, MemoryPool, S3Pool, SqlitePool, lock_queues
@@ -261,7 +261,7 @@ class TestInS3(ExpiringLeases, OnTable):
 
 def test_nodes_whose_pools_differ_are_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise a client that finds the first node down would get the lock a second time."""
-    monkeypatch.setattr(table_lock, "COMPARISON_TIMEOUT", SOON)
+    monkeypatch.setattr("laila.tables.pool_nodes.COMPARISON_TIMEOUT", SOON)
     with serving(FilesystemPool(tmp_path / "one"), FilesystemPool(tmp_path / "two")) as (address, _):
         with (
             connect(address, secret=NODES_SECRET, ttl=LONG_TTL) as service,

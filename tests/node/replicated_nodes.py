@@ -7,12 +7,16 @@ import shutil
 from collections.abc import Sequence
 from typing import Any
 
-from laila import ReplicatedStore
+import pytest
+
+from laila import Connection, ReplicatedStore
 from laila.artifacts import Artifact, create_maif
 from laila.errors import LailaError
+from laila.peering.dialer import resolve
 from laila.system.identity import Identity
 from laila.system.keyring import Secret
 from tests.peering.slow_line import SlowLine
+from tests.support.ports import free_port
 from tests.support.running_nodes import Nodes, Running, laila
 from tests.support.waiting import wait_until
 
@@ -56,6 +60,24 @@ def places(cluster: Sequence[Running]) -> list[str]:
 
 def address_of(cluster: Sequence[Running], name: str = "store") -> str:
     return f"laila://{','.join(node.address for node in cluster)}/{name}"
+
+
+def connect(nodes: Nodes, address: str, application: str = "") -> Connection:
+    """Return an application's connection through one address."""
+    return Connection(
+        f"laila://{address}/alpha/{application}".removesuffix("/"), secret=nodes.secret, timeout=60
+    )
+
+
+def hide(cluster: Sequence[Running], monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make the nodes' own addresses unreachable for this process, as if it were outside of their network."""
+
+    def resolve_others(host: str, port: int) -> object:
+        return resolve(host, closed if port in ports else port)
+
+    ports = {node.port for node in cluster}
+    closed = free_port()
+    monkeypatch.setattr("laila.peering.dialer.resolve", resolve_others)
 
 
 def open_store(cluster: Sequence[Running], secret: Secret | None = None, **options: Any) -> ReplicatedStore:

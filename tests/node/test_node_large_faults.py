@@ -12,7 +12,16 @@ from contextlib import ExitStack, closing
 import pytest
 
 from laila import Limits, Policy, ReplicatedPool, constant
-from tests.node.replicated_nodes import Balancer, configure, leader_first, places, start, wait_for_reason
+from tests.node.replicated_nodes import (
+    Balancer,
+    configure,
+    connect,
+    hide,
+    leader_first,
+    places,
+    start,
+    wait_for_reason,
+)
 from tests.peering.slow_line import slow_line
 from tests.support.running_nodes import Nodes, Running
 from tests.support.waiting import wait_until
@@ -81,8 +90,7 @@ def test_a_node_whose_disk_hangs_is_not_counted_on_and_fails_no_call(
 ) -> None:
     leader, follower, _ = cluster
     value = os.urandom(SPOOLED)
-    with closing(Balancer(cluster)) as balancer:
-        peer = client.peers[client.add_peer(balancer.address, nodes.secret, failover=True)]
+    with closing(Balancer(cluster)) as balancer, connect(nodes, balancer.address) as peer:
         wait_until(lambda: follower.get("/may-stop").json()["may_stop"], "a spare member")
         hold(leader)
         peer.memorize(constant(value, nickname="spooled")).wait()
@@ -99,12 +107,11 @@ def test_a_node_whose_disk_hangs_is_not_counted_on_and_fails_no_call(
 
 @pytest.mark.parametrize("victim", [0, pytest.param(1, marks=pytest.mark.thorough)])
 def test_a_stop_fails_no_write_that_waits_for_the_other_members(
-    nodes: Nodes, cluster: list[Running], client: Policy, victim: int
+    nodes: Nodes, cluster: list[Running], victim: int
 ) -> None:
     node = cluster.pop(victim)
     value = os.urandom(1 << 20)
-    with closing(Balancer([node, *cluster])) as balancer:
-        peer = client.peers[client.add_peer(balancer.address, nodes.secret, failover=True)]
+    with closing(Balancer([node, *cluster])) as balancer, connect(nodes, balancer.address) as peer:
         for other in cluster:
             hold(other, ".laila/incoming")
         call = peer.memorize(constant(value, nickname="checkpoint"))
@@ -121,15 +128,15 @@ def test_a_stop_fails_no_write_that_waits_for_the_other_members(
     ("victim", "size"), [(1, 4 << 20), pytest.param(0, SPOOLED, marks=pytest.mark.thorough)]
 )
 def test_a_stop_fails_no_call_whose_value_is_on_its_way(
-    nodes: Nodes, cluster: list[Running], client: Policy, victim: int, size: int
+    nodes: Nodes, cluster: list[Running], victim: int, size: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    hide(cluster, monkeypatch)
     node = cluster.pop(victim)
     value = os.urandom(size)
     with ExitStack() as stack:
-        reader = stack.enter_context(Policy(limits=Limits(max_body=64 << 20)))
         up, down = (stack.enter_context(closing(Balancer([node, *cluster]))) for _ in range(2))
-        writing = client.peers[client.add_peer(up.address, nodes.secret, failover=True)]
-        reading = reader.peers[reader.add_peer(down.address, nodes.secret, failover=True)]
+        writing = stack.enter_context(connect(nodes, up.address))
+        reading = stack.enter_context(connect(nodes, down.address))
         writing.memorize(constant(value, nickname="old")).wait()
         sent = up.forwarded["up"]
         up.up = down.down = 30_000

@@ -86,7 +86,7 @@ def use_every_route(node: Running, relay: Running, secret: str) -> None:
         use_entries(peer)
         use_manifests(peer)
         use_versions(app.peers[app.add_peer(relay.address, secret)].at(node.name))
-        with NodeTable(NodesAddress((node.address,), "alpha"), secret, app) as table:
+        with NodeTable.open(NodesAddress((node.address,), "alpha"), secret, app) as table:
             use_table(table)
         wait_until(lambda: not nameless_files(node) + nameless_files(relay), "all files to be closed")
 

@@ -8,13 +8,14 @@ from contextlib import closing
 
 import pytest
 
-from laila import Policy, constant
+from laila import constant
 from laila.errors import LailaError, QuorumLost
 from tests.node.replicated_nodes import (
     IMPATIENT,
     Balancer,
     address_of,
     configure,
+    connect,
     content,
     lose_disk,
     open_store,
@@ -117,12 +118,10 @@ def test_a_node_that_is_cut_off_is_not_ready_and_its_client_moves_on(
     nodes: Nodes, cluster: list[Running]
 ) -> None:
     alone = cluster[0]
-    with closing(Balancer(cluster)) as balancer, Policy() as client:
+    with closing(Balancer(cluster)) as balancer, connect(nodes, balancer.address) as peer:
         alone.kill()
-        alone.start(*IMPATIENT, "--allow-nodes", client.global_id)
+        alone.start(*IMPATIENT, "--allow-nodes", peer._session()._policy.global_id)
         wait_for_reason(alone, "it reaches no majority of the 3 members")
-        peer = client.peers[client.add_peer(balancer.address, nodes.secret, failover=True)]
-        assert peer.name == alone.name
         assert peer.remember(peer.memorize(constant(1)).wait()).data == 1
 
 

@@ -13,8 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from laila import Limits, Policy, constant
-from laila.errors import BadConfig, PeerLost, QuorumLost
+from laila import Connection, Limits, Policy, constant
+from laila.errors import BadConfig, QuorumLost
 from laila.node.config import load
 from laila.peering.peer import Peer
 from tests.node.replicated_nodes import (
@@ -28,7 +28,6 @@ from tests.node.replicated_nodes import (
     start,
     wait_for_reason,
 )
-from tests.support import pages
 from tests.support.running_nodes import Nodes, Running, laila_with
 from tests.support.waiting import wait_until
 
@@ -105,23 +104,19 @@ def test_a_busy_client_and_its_forked_child_work_with_threads_and_with_gevent(
 def test_a_client_of_a_load_balancer_outlives_its_node(
     nodes: Nodes, cluster: list[Running], client: Policy
 ) -> None:
-    with closing(Balancer(cluster)) as balancer:
-        peer_id = client.add_peer(balancer.address, nodes.secret, failover=True)
-        peer = client.peers[peer_id]
+    with (
+        closing(Balancer(cluster)) as balancer,
+        Connection(f"laila://{balancer.address}/alpha", secret=nodes.secret) as peer,
+    ):
         peer.memorize(constant(1, nickname="before")).wait()
         assert run(nodes, "remember", "--nickname", "before", "--node", balancer.address) == "1\n"
         run(nodes, "memorize", "2", "--nickname", "command", "--node", balancer.address)
 
         cluster[0].kill()  # the client's node, and the balancer's next choice
-        wait_until(lambda: peer.memorize(constant(3, nickname="after")).exception is None, "a failover")
+        peer.memorize(constant(3, nickname="after")).wait()
         assert [peer.remember(nickname=name).data for name in ("before", "command", "after")] == [1, 2, 3]
         peer.forget(nickname="before").wait()
         assert len(connect(client, cluster[2]).keys().data) == 2
-
-        client.communication.remove_peer(peer_id)
-        assert [peer.name for peer in client.peers.values()] == [cluster[2].name]
-        with pytest.raises(PeerLost):
-            peer.keys().wait()
 
 
 @pytest.mark.real
@@ -209,17 +204,3 @@ def test_a_stopping_node_finishes_its_calls(cluster: list[Running], client: Poli
 def test_invalid_settings_are_refused(pools: str, replicas: str, message: str) -> None:
     with pytest.raises(BadConfig, match=message):
         load({"secret_file": "secret", "pools": pools, "replicas": replicas}, {})
-
-
-@pytest.mark.real
-@pytest.mark.thorough
-def test_the_documented_client_of_a_load_balancer(nodes: Nodes, cluster: list[Running]) -> None:
-    (program,) = (
-        block.text
-        for block in pages.blocks("docs/operate/node.md")
-        if (block.section, block.language) == ("Configuration", "python")
-    )
-    with closing(Balancer(cluster)) as balancer:
-        program = program.replace("balancer:7400", balancer.address).replace('"cluster"', '"alpha"')
-        subprocess.run([sys.executable], input=f"secret = {nodes.secret!r}\n{program}", text=True, check=True)
-    assert run(nodes, "remember", "--nickname", "answer", "--node", cluster[2].address) == "42\n"

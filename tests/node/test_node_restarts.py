@@ -12,7 +12,7 @@ import pytest
 
 from laila import Limits, Policy, constant
 from laila.replication.commands import MAX_INLINE_VALUE
-from tests.node.replicated_nodes import Balancer, content, leader_first, open_store, text
+from tests.node.replicated_nodes import Balancer, connect, content, leader_first, open_store, text
 from tests.support.effort import amount
 from tests.support.running_nodes import Nodes, Running
 from tests.support.waiting import wait_until
@@ -54,9 +54,8 @@ def test_a_rolling_restart_fails_no_call(nodes: Nodes, cluster: list[Running], p
         ThreadPoolExecutor() as threads,
         open_store(cluster, policy=program) as store,
         closing(Balancer(cluster)) as balancer,
-        Policy() as client,
+        connect(nodes, balancer.address) as peer,
     ):
-        peer = client.peers[client.add_peer(balancer.address, nodes.secret, failover=True)]
         waiting = threads.submit(peer.wait_for, "end", timeout=300)
         writers = [threads.submit(repeat, call) for call in (save, memorize)]
         try:

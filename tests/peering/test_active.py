@@ -32,12 +32,12 @@ def run(code: str, **environment: str) -> str:
 def test_public_names() -> None:
     """Adding a name is a decision: it is pinned here."""
     assert sorted(laila.__all__) == [
-        "DistributedAgent", "Entry", "Future", "FutureGroup", "LailaError", "Limits", "Listener", "Manifest", "Policy",
-        "ReplicatedPool",
-        "ReplicatedStore", "SharedArtifactStore", "__version__", "activate_policy", "add_peer", "args", "constant",
-        "exists", "forget", "guarantee", "guarantee_async", "keys", "listen", "local_policies", "manifest", "memorize",
-        "new_secret", "read_args", "register", "remember", "remote_policies", "resolve_global_id", "terminate",
-        "universe", "update", "update_async", "using", "variable",
+        "Connection", "DistributedAgent", "Entry", "Future", "FutureGroup", "LailaError", "Limits", "Listener",
+        "Manifest", "Policy", "ReplicatedPool",
+        "ReplicatedStore", "SharedArtifactStore", "__version__", "activate_policy", "add_peer", "args", "connect",
+        "constant", "exists", "forget", "guarantee", "guarantee_async", "keys", "listen", "local_policies", "manifest",
+        "memorize", "new_secret", "read_args", "register", "remember", "remote_policies", "resolve_global_id",
+        "terminate", "universe", "update", "update_async", "using", "variable",
         "wait_for", "wait_for_async", "watch", "watch_async",
     ]  # fmt: skip
     for name in [*laila.__all__, "active_policy", "memory", "communication", "peers", "alpha_pool"]:

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from laila import Limits, Policy, constant
+from laila import Limits, Policy, connect, constant
 from laila.errors import Unreachable
 from laila.peering.dialer import DialerState
 from laila.peering.limits import KIB, MIB
@@ -113,15 +113,14 @@ def test_lost_clients_do_not_pile_up(monkeypatch: pytest.MonkeyPatch) -> None:
         wait_until(lambda: list(hub.peers) == ids[-2:])
 
 
-def test_clients_with_failover_spread_over_the_addresses_of_a_name(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_connections_spread_over_the_addresses_of_a_name(monkeypatch: pytest.MonkeyPatch) -> None:
     with node() as (_, one), node() as (_, other):
         addresses = [(socket.AF_INET, ("127.0.0.1", listener.port)) for listener in (one, other)]
         monkeypatch.setattr("laila.peering.dialer.resolve", lambda host, port: list(addresses))
 
-        def reached(failover: bool) -> str:
-            with Policy(limits=FAST) as client:
-                return client.add_peer("nodes:7400", SECRET, failover=failover)
+        def reached() -> str:
+            with connect("laila://nodes:7400/store", secret=SECRET) as connection:
+                return connection._nodes().require().pick().peer.global_id
 
-        first = reached(False)
-        assert any(reached(True) != first for _ in range(60))
-        assert all(reached(False) == first for _ in range(5))
+        first = reached()
+        assert any(reached() != first for _ in range(60))

@@ -81,7 +81,7 @@ def test_objects_list_their_public_names(policy: DefaultPolicy) -> None:
          "policy_id"),
         (MemoryPool(), "capabilities close closed count delete delete_many empty exists contains_many fill_failures "
          "get get_many global_id keys kind last_fill_failure max_bytes max_entries nbytes place probe put put_many "
-         "get_versioned put_if remove_expired swap upstream index nickname proxy_to"),
+         "get_versioned put_if remove_expired swap upstream index nickname proxy_to application"),
         (policy.keys(), waitable + "add_done_callback detach remove_done_callback"),
         (FutureGroup([]), waitable + "count index"),
         (laila.constant(1), "data evolution evolve global_id kind nickname state creation_timestamp "

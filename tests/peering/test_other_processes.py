@@ -64,7 +64,9 @@ def test_a_task_can_mention_laila() -> None:
 def test_an_open_object_in_a_task_is_refused_with_advice(peer: Peer, tmp_path: Path) -> None:
     with laila.SharedArtifactStore(tmp_path) as store, MemoryPool() as pool:
         for thing in (peer, store, pool):
-            with pytest.raises(TypeError, match="cannot be pickled or copied; send its address"):
+            with pytest.raises(
+                TypeError, match=r"cannot be pickled or copied; (send its address|use laila.connect)"
+            ):
                 pickle.dumps(thing)
 
 

@@ -42,6 +42,15 @@ def content(found: Encoded | None) -> tuple[bytes, list[bytes]] | None:
     return None if found is None else (bytes(found.head), [bytes(buffer) for buffer in found.buffers])
 
 
+def crowded(whole: Pool) -> Pool:
+    """Give a pool entries that the application `shop` must not see."""
+    for pool in (whole, whole.application("shop2")):
+        entry = constant("of another", nickname="k")
+        pool.put(entry.global_id, entry.record)
+        pool.put("k", entry.record)
+    return whole
+
+
 class PoolConformance:
     """Subclasses say how a pool is made in a directory of its own, and how often each thread counts."""
 

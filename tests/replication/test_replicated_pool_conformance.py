@@ -10,7 +10,7 @@ import pytest
 from laila import ReplicatedPool
 from laila.pools import Pool
 from laila.pools.entries import constant
-from tests.pools.pool_conformance import PoolConformance
+from tests.pools.pool_conformance import PoolConformance, crowded
 from tests.stores.replicated.support import Cluster
 from tests.support.effort import amount
 from tests.support.waiting import wait_until
@@ -40,6 +40,11 @@ class ReplicatedConformance(PoolConformance):
 class TestOnDirectories(ReplicatedConformance):
     def make(self, directory: Path) -> Pool:
         return ReplicatedPool([directory / name for name in "abc"])
+
+
+class TestOfAnApplication(ReplicatedConformance):
+    def make(self, directory: Path) -> Pool:
+        return crowded(ReplicatedPool([directory / name for name in "abc"])).only_application("shop")
 
 
 @pytest.mark.real

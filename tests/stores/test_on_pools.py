@@ -462,10 +462,15 @@ def test_an_address_never_becomes_a_directory(
 ) -> None:
     monkeypatch.chdir(tmp_path)
     for given in (address, Path(address)):
-        for use in (SharedArtifactStore, lambda storage: DistributedAgent("worker", storage)):
-            with pytest.raises(LailaError) as caught:
-                use(given)
-            assert "PASSWORD" not in str(caught.value)
+        with pytest.raises(LailaError) as caught:
+            SharedArtifactStore(given)
+        assert "PASSWORD" not in str(caught.value)
+        try:
+            with DistributedAgent("worker", given) as agent:  # it may be created while its server is down
+                shown = repr(agent)
+        except LailaError as error:
+            shown = str(error)
+        assert "PASSWORD" not in shown
     assert not list(tmp_path.glob("*:"))
 
 
@@ -481,7 +486,7 @@ def test_an_unknown_format_and_a_lock_service_are_refused(users: Users) -> None:
         users.store(locks="redis://host")
     users.storage.table.put("table/identity", None, b"id", b"table 2")
     with pytest.raises(BadConfig, match="format"):
-        users.agent("worker")
+        users.agent("worker").register()
     assert users.storage.count() == 1
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import contextlib
+import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
@@ -70,14 +70,11 @@ def test_calls_are_repeated_until_an_outage_has_lasted_too_long(monkeypatch: pyt
 
 
 def test_nodes_with_pools_of_their_own_are_refused() -> None:
-    pools = [MemoryPool(), MemoryPool()]
-    with serving(*pools) as (address, nodes), open_table(address, SECRET) as table:
-        nodes[[pool.count() for pool in pools].index(1)].close()
-        # Read first: a write that is sent before the client has noticed the close has an unknown outcome.
-        with pytest.raises(BadConfig, match="a pool that all nodes share"):
-            table.get(["tasks/a"])
-        with pytest.raises(BadConfig, match="a pool that all nodes share"):
-            table.put("tasks/a", None)
+    with (
+        serving(MemoryPool(), MemoryPool()) as (address, _),
+        pytest.raises(BadConfig, match="a pool that all nodes share"),
+    ):
+        open_table(address, SECRET)
 
 
 def connect_to_all(nodes: list[laila.Policy]) -> None:
@@ -138,33 +135,17 @@ def test_a_large_value_waits_for_a_node_that_is_still_connecting(
     with serving(*pools, limits=laila.Limits(max_body=THRESHOLD)) as (address, nodes):
         connected_peer = Links.peer
         with_room = nodes[1].communication.connections[0].port
-        attempts_left = 0
+        connects_at = time.monotonic() + 0.5
 
-        def slow_peer(links: Links, node_address: str) -> Peer:
-            nonlocal attempts_left
-            if f":{with_room}/" in node_address and attempts_left:
-                attempts_left -= 1
+        def slow_peer(links: Links, node_address: str, **options: bool) -> Peer:
+            if f":{with_room}/" in node_address and time.monotonic() < connects_at:
                 raise StillConnecting(f"{node_address} does not answer")
-            return connected_peer(links, node_address)
+            return connected_peer(links, node_address, **options)
 
-        connect_to_all(nodes)
         monkeypatch.setattr(Links, "peer", slow_peer)
+        monkeypatch.setattr("laila.tables.pool_nodes.COMPARISON_TIMEOUT", 60.0)
         with open_table(address, SECRET) as table:
-            attempts_left = 10
             assert table.put("tasks/a", None, bytes(THRESHOLD + 1))
-
-
-def test_spreading_does_not_split_clients_between_different_pools() -> None:
-    pools = [MemoryPool(), MemoryPool()]
-    with serving(*pools) as (address, nodes):
-        connect_to_all(nodes)
-        ids = set()
-        for number in range(30):
-            with open_table(address, SECRET) as table, contextlib.suppress(BadConfig):
-                ids.add(table.info().id)
-                table.put(f"tasks/{number}", None)
-        assert len(ids) == 1
-        assert not all(pool.table.names("tasks") for pool in pools)
 
 
 def test_the_clients_of_a_lock_agree_on_a_node_and_locks_spread(

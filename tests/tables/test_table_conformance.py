@@ -14,8 +14,8 @@ import pytest
 
 from laila.errors import Closed
 from laila.pools import Pool
+from laila.pools.application_table import keys_in, table_of
 from laila.pools.table import ANY_VERSION, Table
-from laila.tables.application_table import keys_in, table_of
 from laila.tables.opening import open_table
 from tests.peering.support import SECRET
 from tests.tables.storages import POSTGRES, REDIS, S3, SEAWEEDFS, opened_storage

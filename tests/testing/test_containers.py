@@ -64,7 +64,7 @@ def test_a_cluster_is_connected_when_it_has_started(cluster: LailaCluster) -> No
 
 def test_each_node_is_a_peer_with_its_own_memory(cluster: LailaCluster) -> None:
     with laila.Policy() as policy, laila.using(policy):
-        peers = [laila.add_peer(node.get_connection_url(), cluster.secret) for node in cluster.nodes.values()]
+        peers = [laila.add_peer(node.get_peer_url(), cluster.secret) for node in cluster.nodes.values()]
         laila.memorize(laila.constant(42, nickname="answer"), policy=peers[0]).wait()
         assert [laila.exists(nickname="answer", policy=peer).data for peer in peers] == [True, False, False]
 
@@ -76,7 +76,7 @@ def test_a_program_sees_the_pools_of_the_compose_file(cluster: LailaCluster) -> 
     for name in ("LAILA_POOLS", "LAILA_REPLICAS", "LAILA_STORE"):
         assert cluster.nodes["node1"].env[name] == shipped[name]
     with laila.Policy() as policy, laila.using(policy):
-        peers = [laila.add_peer(node.get_connection_url(), cluster.secret) for node in cluster.nodes.values()]
+        peers = [laila.add_peer(node.get_peer_url(), cluster.secret) for node in cluster.nodes.values()]
         laila.memorize(laila.constant(7, nickname="seven"), policy=peers[0], pool="cluster").wait()
         assert [laila.remember(nickname="seven", policy=peer, pool="cluster").data for peer in peers] == [
             7,
@@ -142,7 +142,7 @@ def test_an_invalid_setting_is_reported_and_nothing_is_left() -> None:
 
 def test_a_single_node_has_the_pool_cluster_too() -> None:
     with LailaContainer(IMAGE) as node, laila.Policy() as policy, laila.using(policy):
-        peer = laila.add_peer(node.get_connection_url(), node.secret)
+        peer = laila.add_peer(node.get_peer_url(), node.secret)
         laila.memorize(laila.constant(7, nickname="seven"), policy=peer, pool="cluster").wait()
         assert laila.remember(nickname="seven", policy=peer, pool="cluster").data == 7
 

@@ -16,14 +16,8 @@ from typing import Any
 
 Table = dict[str, Any]
 _APPLICATION = """
-import os, pathlib, time, laila
-while True:
-    try:
-        laila.add_peer(os.environ["LAILA_NODE"])
-        break
-    except laila.errors.LailaError as error:
-        print(error, flush=True)
-        time.sleep(0.5)
+import pathlib, time, laila
+laila.connect(timeout=3600).exists("anything").wait()
 pathlib.Path("/tmp/ready").touch()
 time.sleep(3600)
 """
@@ -72,7 +66,7 @@ def add_application(project: Project, image: str) -> None:
         "init": True,
         "networks": {"peers": None, "default": None},
         "secrets": [{"source": "laila_write_credential", "target": "laila_secret"}],
-        "environment": {"LAILA_NODE": "node1:7400", "LAILA_STATE_DIR": "/tmp/state"},  # noqa: S108  in a container
+        "environment": {"LAILA_STORE": "laila://node1:7400/scratch"},
         "healthcheck": {"test": ["CMD", "test", "-f", "/tmp/ready"], "interval": "1s", "retries": 40},  # noqa: S108
     }
 
@@ -299,7 +293,7 @@ def exits(project: Project, rng: Random) -> str:
 
 def addresses(project: Project, rng: Random) -> str:
     address = rng.choice(["laila:7400", "node2:7400", "node2:7401", "localhost:7400", "cluster:7400"])
-    project.application["environment"]["LAILA_NODE"] = address
+    project.application["environment"]["LAILA_STORE"] = f"laila://{address}/scratch"
     change = rng.choice(["", "", "an alias", "a link", "no common network"])
     if change == "an alias":
         project.services["node3"]["networks"]["peers"] = {"aliases": ["cluster", "laila"]}

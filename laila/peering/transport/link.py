@@ -115,6 +115,7 @@ class Link(Multiplexer):
 
     def on_authenticated(self, certificate: bytes | None, binding: bytes) -> None:
         self.peer_id = peer_identity(certificate)
+        self.principal = self.peer_id
         self.credentials.certificate = certificate or b""
         self.credentials.binding = binding
         self.state = LinkState.HELLO

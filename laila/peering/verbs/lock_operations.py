@@ -16,7 +16,6 @@ if TYPE_CHECKING:
     from laila.pools.base import Pool
     from laila.pools.table import Table
 
-_LOCAL_KINDS = ("memory", "sqlite")
 _Calls = Annotated[list[LockCall], msgspec.Meta(min_length=1, max_length=MAX_CALLS)]
 
 
@@ -41,17 +40,19 @@ class LockPoll(LongPoll):
     def writes(self) -> bool:
         return any(call.action != "inspect" for call in self._calls)
 
-    def require_shareable(self, pool: Pool) -> None:
-        """Raise BadConfig if each node would grant the same lock. A store's locks only avoid conflicts.
-
-        Clients compare the nodes' tables too, but can do that only while several nodes answer.
-        """
-        is_named = any(call.key.startswith(NAMED_LOCKS) for call in self._calls)
-        if is_named and self._request.several_nodes and pool.kind in _LOCAL_KINDS:
-            raise BadConfig(
-                f"every node has its own {pool.kind} pool {self._request.pool!r}, so its locks would not exclude the "
-                "clients of another; use a pool that all nodes share, such as 'cluster', or name only one node"
-            )
+    def refuse_named_locks(self, pool: Pool, shared_pools: Sequence[str]) -> None:
+        """Raise BadConfig for a lock that each node would grant. A store's locks only avoid conflicts."""
+        if not any(call.key.startswith(NAMED_LOCKS) for call in self._calls):
+            return
+        advice = "give the nodes a pool that they share, which is replicated or in one server"
+        if shared_pools:
+            advice = f"use a pool that all nodes share: write {shared_pools[0]!r} in its place in the address"
+        if pool.kind == "filesystem":
+            advice += ". If its directory is on a shared volume, list that in the nodes' `volumes`"
+        raise BadConfig(
+            f"every node has its own {pool.kind} pool {self._request.pool!r}, so its locks would not exclude the "
+            f"clients of another; {advice}"
+        )
 
     def start(self, table: Table) -> None:
         if self.done:

@@ -64,7 +64,7 @@ Ids = str | Entry | Iterable[str | Entry]
 Entries = Entry | Iterable[Entry]
 FORKED = (
     "this process was forked, and the memory and the links of laila stay with its parent; "
-    "create a laila.Policy() here, and connect it with laila.add_peer(address, secret)"
+    "use laila.connect, which survives a fork, or create a laila.Policy() here and call laila.add_peer again"
 )
 _CONSTANT = Kind.CONSTANT  # looking up a member of an enum takes as long as a call
 
@@ -432,6 +432,7 @@ class MemoryApi(HtmlRepr, ABC):
         prefix: str | None = None,
         after: str | None = None,
         timeout: float | None = None,
+        resync: bool = False,
         **target: Unpack[Target],
     ) -> Iterator[Entry]:
         """Yield an entry as soon as it exists, and then each new version. The iterator raises like `wait_for`.
@@ -464,9 +465,11 @@ class MemoryApi(HtmlRepr, ABC):
                 replicated pool can do that, and others raise HistoryCompacted. If that version is of a transaction
                 with several of the entries, they are all yielded again.
             timeout: Stop after this many seconds without a new version. By default the iterator never stops.
+            resync: With `prefix`, where the watch would raise HistoryCompacted, as after a restore, yield the entries
+                that differ from those it has yielded, and go on. The versions in between are skipped.
             **target: `pool` and `policy`, as for `remember`.
         """
-        return watching(self._watching(key, nickname, prefix, after, timeout, target), after)
+        return watching(self._watching(key, nickname, prefix, after, timeout, resync, target), after)
 
     def watch_async(
         self,
@@ -476,10 +479,11 @@ class MemoryApi(HtmlRepr, ABC):
         prefix: str | None = None,
         after: str | None = None,
         timeout: float | None = None,
+        resync: bool = False,
         **target: Unpack[Target],
     ) -> AsyncIterator[Entry]:
         """Yield the changes of an entry or a prefix as `watch` does, for `async for` in asyncio or trio."""
-        return watching_async(self._watching(key, nickname, prefix, after, timeout, target), after)
+        return watching_async(self._watching(key, nickname, prefix, after, timeout, resync, target), after)
 
     def _updating(
         self,
@@ -503,9 +507,12 @@ class MemoryApi(HtmlRepr, ABC):
         prefix: str | None,
         after: str | None,
         timeout: float | None,
+        resync: bool,
         target: Any,
     ) -> Callable[[str | None], Steps[Entry | None]]:
         """Check the arguments of a watch, and return its steps like `_waiting`."""
+        if resync and (prefix is None or after is not None):
+            raise BadValue("resync=True is for a watch with prefix= and without after=")
         if prefix is None:
             return self._waiting(NEXT, key, nickname, after, timeout, target)
         from laila.peering.verbs.prefix_watch import (  # most programs do not need it
@@ -520,7 +527,7 @@ class MemoryApi(HtmlRepr, ABC):
         deadline_of(timeout)
         node, pool = self._target(target)
         send = partial(node._pinned()._send, pool, None, kind=PrefixFuture)
-        watcher = PrefixWatcher(send, str(prefix), after, timeout)
+        watcher = PrefixWatcher(send, str(prefix), after, timeout, resync)
         return lambda _: watcher.next_change()
 
     def _waiting(

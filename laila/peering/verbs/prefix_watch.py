@@ -23,7 +23,7 @@ from laila.errors import HistoryCompacted, ProtocolError
 from laila.peering.verbs.keyed_executor import KeyedExecutor, leave_workers
 from laila.peering.verbs.long_poll import MAX_HOLD
 from laila.peering.verbs.repeated_read import Reading, RepeatedRead
-from laila.peering.verbs.versioned_calls import Send, Steps, VersionedFuture, deadline_of
+from laila.peering.verbs.versioned_calls import Send, Steps, VersionedFuture, deadline_of, polling
 from laila.peering.verbs.versioned_operations import PREFIX, VersionedRequest, chain_of
 from laila.peering.wire.messages import ServiceAnswer, join_records, split_records, unpack
 from laila.pools.backend import ChangePage, NamedChange, Transactional
@@ -229,8 +229,11 @@ class _Seen(NamedTuple):
 class PrefixWatcher:
     """The state of one `watch(prefix=…)`."""
 
-    def __init__(self, send: Send, prefix: str, after: str | None, timeout: float | None) -> None:
+    def __init__(
+        self, send: Send, prefix: str, after: str | None, timeout: float | None, resync: bool
+    ) -> None:
         self._send = send
+        self._resync = resync
         self._request = VersionedRequest(PREFIX, prefix, after).checked()
         self._timeout = timeout
         self._ready = deque[Entry]()
@@ -243,15 +246,14 @@ class PrefixWatcher:
         """The steps that return the next entry, or None at the timeout."""
         deadline = deadline_of(self._timeout)
         while not self._ready:
-            seconds = min(max(0.0, deadline - time.monotonic()), MAX_HOLD)
-            future = self._send(self._request._replace(seconds=seconds))
-            try:
-                yield future
-            finally:  # after Ctrl-C, or when the task was cancelled
-                future.abandon()
+            future = yield from polling(self._send, self._request, deadline)
+            if self._resync and self._request.cursor and isinstance(future.exception, HistoryCompacted):
+                self._request = self._request._replace(cursor=b"")
+                self._unconfirmed = set(self._seen)
+                continue
             page: ChangePage = future.data
             self._request = self._request._replace(version=None, cursor=page.cursor)
-            if page.exact:
+            if page.exact and not self._resync:
                 self._ready.extend(map(_entry_of, page.changes))
             else:
                 self._compare(page)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 from laila.codec import Buffer
 from laila.errors import AccessDenied, BadValue, LailaError
@@ -14,15 +14,18 @@ from laila.peering.wire.messages import ServiceAnswer
 if TYPE_CHECKING:
     from laila.peering.verbs.keyed_executor import KeyedExecutor
     from laila.pools.base import Pool
-    from laila.pools.table import Table
+    from laila.pools.table import DirectTable, Table
 
 TABLE_SERVICE = "laila/table"
 MAX_KEYS = 4096
 """The most keys in one request."""
 MAX_FIELD = 1024
 """The longest key, version or summary."""
+MAX_OTHER_NODES = 8
+"""The most nodes in a `PoolOffer`. Its client keeps a link to each."""
 _WRITES = ("put", "delete")
 _KEY_COUNTS = {
+    "offer": 0,
     "info": 0,
     "stored_info": 0,
     "time": 0,
@@ -35,6 +38,24 @@ _KEY_COUNTS = {
     "wait": 1,
 }
 _BATCHES = ("get", "summaries", "status_bytes")
+
+
+class PoolOffer(NamedTuple):
+    """The answer to "offer": what a node tells a client about one of its pools.
+
+    Attributes:
+        is_per_node: See `Pool.is_per_node`.
+        has_peers: Whether the node is one of several.
+        is_replicated: Whether the pool is on replicas.
+        replica: The name of those, if the access rules let the client use them directly; otherwise "".
+        other_nodes: The ids and addresses of peers that may serve the same pool.
+    """
+
+    is_per_node: bool
+    has_peers: bool
+    is_replicated: bool
+    replica: str
+    other_nodes: list[tuple[str, str]]
 
 
 class TableRequest(NamedTuple):
@@ -91,6 +112,11 @@ class TableRequest(NamedTuple):
     def writes(self) -> bool:
         return self.do in _WRITES
 
+    @property
+    def identifies_pool(self) -> bool:
+        """Whether it asks only which pool this is, and nothing about its content."""
+        return self.do in ("offer", "info", "stored_info")
+
     def answer(self, table: Table, buffers: Sequence[Buffer]) -> ServiceAnswer:
         """Make the call on a table. A "wait" is a `TableWait` instead, and "locks" a `LockPoll`."""
         result: object = None
@@ -128,7 +154,7 @@ class TableWait(RepeatedRead):
         self, request: TableRequest, pool: Pool, executor: KeyedExecutor, check_access: Callable[[], None]
     ) -> None:
         super().__init__(request.seconds, pool, executor)
-        self._table = pool.table
+        self._table = cast("DirectTable", pool.table)  # only that of an application is another kind
         self._key = request.keys[0]
         self._version = request.version
         self._patient = request.patient

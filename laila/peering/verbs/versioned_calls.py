@@ -25,6 +25,7 @@ from laila.errors import (
     ConditionFailed,
     DeadlineExceeded,
     EntryNotFound,
+    LailaError,
     PeerLost,
     ProtocolError,
     RemoteError,
@@ -40,6 +41,7 @@ from laila.peering.verbs.versioned_operations import (
     opcode_of,
 )
 from laila.peering.wire.messages import REMEMBER, unpack
+from laila.pools.backend import is_transient
 from laila.pools.entries import Entry, removal, variable
 from laila.pools.ids import resolve_global_id, without_scope
 from laila.pools.operations import outcome_unknown
@@ -49,6 +51,7 @@ from laila.system.timers import call_later
 _MIN_BACKOFF = 0.001
 _MAX_BACKOFF = 0.5
 
+_OUTAGE_PAUSE = 0.5
 _MAX_TURN_WAIT = 0.5
 """The seconds for which a pool may hold the read of an update while others are updating the entry."""
 
@@ -71,13 +74,15 @@ NOT_GIVEN = NotGiven.NOT_GIVEN
 class VersionedFuture(CallFuture):
     """The future of a conditional `memorize` or `forget`, or of a `remember` whose entry has its version."""
 
-    _unlisted = "answer_from request"
-    __slots__ = ("_operation", "_outcome", "_version", "request")
+    _unlisted = "answer_from request resumes"
+    __slots__ = ("_operation", "_outcome", "_version", "request", "resumes")
 
     def __init__(self, request: VersionedRequest, nickname: str | None = None) -> None:
         super().__init__(opcode_of(request), [request.key], False)
         self.request = request.checked()
         self.long_poll = request.do in WAITS
+        self.resumes = False
+        """Whether a wait outlasts an outage. A connection sets it, because its address leads to the pool again."""
         self.entries = []  # `data` then copies the buffers, which may be a local pool's
         self._version: str | None = None
         self._operation: LongPoll | None = None
@@ -168,16 +173,32 @@ def deadline_of(timeout: float | None) -> float:
     return time.monotonic() + timeout
 
 
-def waiting(send: Send, do: str, key: str, after: str | None, timeout: float | None) -> Steps[Entry | None]:
-    """The steps that return the entry once it has another version than `after`, or None at the timeout."""
-    deadline = deadline_of(timeout)
+def polling(send: Send, request: VersionedRequest, deadline: float) -> Steps[VersionedFuture]:
+    """The steps of one long poll, which return its ended future."""
+    has_warned = False
     while True:
-        seconds = min(max(0.0, deadline - time.monotonic()), MAX_HOLD)
-        future = send(VersionedRequest(do, key, after, seconds))
+        future = send(request._replace(seconds=min(max(0.0, deadline - time.monotonic()), MAX_HOLD)))
         try:
             yield future
         finally:  # after Ctrl-C, or when the task was cancelled
             future.abandon()
+        error = future.exception
+        left = deadline - time.monotonic()
+        if not (future.resumes and isinstance(error, LailaError) and is_transient(error) and left > 0):
+            return future
+        if not has_warned:
+            import logging  # imported only after a failure
+
+            has_warned = True
+            logging.getLogger("laila").warning("laila: still trying to %s: %s", future.what, error)
+        yield _pause(min(_OUTAGE_PAUSE, left))
+
+
+def waiting(send: Send, do: str, key: str, after: str | None, timeout: float | None) -> Steps[Entry | None]:
+    """The steps that return the entry once it has another version than `after`, or None at the timeout."""
+    deadline = deadline_of(timeout)
+    while True:
+        future = yield from polling(send, VersionedRequest(do, key, after), deadline)
         current, removed = future._outcome
         if future.exception is not None or current:
             entry: Entry = future.result

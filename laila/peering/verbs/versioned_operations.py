@@ -221,7 +221,7 @@ class VersionedOperation(RepeatedRead):
         super().__init__(request.seconds, pool, executor() if may_block(pool) else None)
         self._request = request
         self._nickname = nickname
-        self._reading = reading
+        self.reading = reading
         self.writing: Callable[[Callable[[], VersionedAnswer]], VersionedAnswer] = operator.call
         self._pools = list(chain_of(pool))
         self._keys = list(dict.fromkeys((request.key, resolve_global_id(request.key))))
@@ -257,7 +257,7 @@ class VersionedOperation(RepeatedRead):
     def _read(self) -> VersionedAnswer | None:
         """Return what `remember` would find, unless it has the request's version. Fills no cache."""
         if self._follows:
-            change, reservation = self._reading(partial(self._pools[0].next_change, self._keys, self._after))
+            change, reservation = self.reading(partial(self._pools[0].next_change, self._keys, self._after))
             self._after = change.version
             return (
                 VersionedAnswer(*change)._replace(reservation=reservation)
@@ -267,7 +267,7 @@ class VersionedOperation(RepeatedRead):
         for key in self._keys:
             for pool in self._pools:
                 read = partial(pool.changes.read_unless, self._reader(pool), key, self._request.version)
-                current, reservation = self._reading(read)
+                current, reservation = self.reading(read)
                 if current is not None:
                     record, version = current
                     return (

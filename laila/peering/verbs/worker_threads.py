@@ -12,6 +12,7 @@ import threading
 import time
 import weakref
 from collections.abc import Callable
+from functools import partial
 from queue import Empty, SimpleQueue
 
 from laila.system.servers import interrupts
@@ -31,6 +32,8 @@ class _Progress:
         self.closed = threading.Event()
         self.submitted = 0
         self.finished = 0
+        self.late = 0
+        """The number of unfinished calls that were submitted after the end of the main thread."""
         self.is_guarded = False
 
 
@@ -38,11 +41,20 @@ class WorkerThreads:
     """At most `count` threads, which start on demand with `initializer`. They end when the pool is closed or freed.
 
     Once `must_finish` is set, the program waits for their calls even after Ctrl-C.
+
+    Once the main thread has ended, calls are refused, or peers could keep the program alive forever. With
+    `outlasts_main_thread` they are run for the program's other threads, but do not delay its exit.
     """
 
     def __init__(
-        self, count: int, name: str, initializer: Callable[[], object], must_finish: threading.Event
+        self,
+        count: int,
+        name: str,
+        initializer: Callable[[], object],
+        must_finish: threading.Event,
+        outlasts_main_thread: bool = False,
     ) -> None:
+        self._outlasts_main_thread = outlasts_main_thread
         self._count = count
         self._name = name
         self._initializer = initializer
@@ -56,13 +68,17 @@ class WorkerThreads:
         """Run a call. Raises RuntimeError when there is no thread and none can be started, or when the program ends."""
         progress = self._progress
         with progress.lock:
-            if progress.closed.is_set() or not threading.main_thread().is_alive():
+            is_late = not threading.main_thread().is_alive()
+            if progress.closed.is_set() or (is_late and not self._outlasts_main_thread):
                 raise RuntimeError("its worker threads were shut down")
             try:
                 self._start_threads()
             except RuntimeError:
                 if not self._workers:
                     raise
+            if is_late:
+                progress.late += 1
+                call = partial(_run_late, call, progress)
             self._calls.put(call)
             progress.submitted += 1
 
@@ -109,6 +125,14 @@ def _work(calls: _Calls, progress: _Progress, initializer: Callable[[], object])
     calls.put(None)  # for the next worker
 
 
+def _run_late(call: Callable[[], object], progress: _Progress) -> None:
+    try:
+        call()
+    finally:
+        with progress.lock:
+            progress.late -= 1
+
+
 def _delay_exit(progress: _Progress) -> None:
     finished = progress.finished
     progressed_at = time.monotonic()
@@ -118,7 +142,7 @@ def _delay_exit(progress: _Progress) -> None:
         else:
             progress.closed.wait(_CHECK_INTERVAL)
         with progress.lock:
-            if progress.finished >= progress.submitted:
+            if progress.finished + progress.late >= progress.submitted:
                 progress.is_guarded = False
                 return
         if progress.finished != finished:

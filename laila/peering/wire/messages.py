@@ -79,6 +79,8 @@ class Hello(NamedTuple):
     last: int = VERSION_LAST
     max_requests: int = 1024
     max_body: int = 0
+    delegation: bytes = b""
+    """If the sender acts for another key, the proof of that; see `Identity.delegation`."""
 
 
 Call = tuple[Opcode, str | None, list[Any] | None, Any]
@@ -118,6 +120,7 @@ def pack_hello(hello: Hello) -> bytes:
             "software": hello.software[:100],
             "max_requests": hello.max_requests,
             "max_body": hello.max_body,
+            **({"delegation": hello.delegation} if hello.delegation else {}),
         }
     )
 
@@ -132,11 +135,17 @@ def unpack_hello(payload: bytes) -> Hello:
         numbers = [first, last, value["max_requests"], value["max_body"]]
     except (TypeError, KeyError, ValueError) as error:
         raise ProtocolError("the other side's hello is missing a field") from error
-    if not all(type(text) is str for text in strings) or not all(type(n) is int and n >= 0 for n in numbers):
+    delegation = value.get("delegation", b"")
+    are_strings = all(type(text) is str for text in strings)
+    if (
+        not are_strings
+        or not all(type(n) is int and n >= 0 for n in numbers)
+        or type(delegation) is not bytes
+    ):
         raise ProtocolError("the other side's hello has a field of the wrong type")
     if not value["max_requests"]:
         raise ProtocolError("the other side's hello allows no requests")
-    return Hello(*strings, *numbers)
+    return Hello._make((*strings, *numbers, delegation))
 
 
 def pack_goodbye(code: str, text: str) -> bytes:

@@ -54,6 +54,7 @@ class MemoryPool(Pool):
 
     capabilities: ClassVar[PoolCapabilities] = PoolCapabilities(durable=False, blocking=False, shared=False)
     kind: ClassVar[str] = "memory"
+    is_per_node = True
     backend: MemoryBackend
 
     def __init__(

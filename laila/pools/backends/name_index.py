@@ -7,7 +7,13 @@ from collections.abc import Iterable, Iterator, Mapping
 
 from laila.codec import Encoded
 from laila.pools.entries import Origin, origin_of, with_origin
-from laila.pools.ids import TABLE_ROW, is_random_id, split_reference
+from laila.pools.ids import (
+    APPLICATION_ENTRY,
+    TABLE_ROW,
+    is_random_id,
+    split_application_entry,
+    split_reference,
+)
 
 MAX_NAME = 200
 """Bytes of a name that are indexed. A listing compares the rest itself."""
@@ -25,6 +31,9 @@ def indexed_name(key: str, head: bytes) -> bytes | None:
     Every write pays for this, so it reads the nickname at its fixed offset instead of parsing the header.
     """
     if "@" in key and split_reference(key)[1]:
+        if key.endswith(APPLICATION_ENTRY):  # all of an application's records are found by its name
+            application, own_key = split_application_entry(key)
+            return (f"{application}/".encode() + (indexed_name(own_key, head) or b""))[:MAX_NAME]
         return key.encode()[:MAX_NAME] if key.endswith(TABLE_ROW) else None
     if len(head) > 10 and (code := head[10]) != _NIL:
         if head[1:10] not in _KINDS:

@@ -95,6 +95,7 @@ class SqlitePool(Pool):
 
     capabilities: ClassVar[PoolCapabilities] = PoolCapabilities(durable=True, blocking=True, shared=True)
     kind: ClassVar[str] = "sqlite"
+    is_per_node = True
     backend: SqliteBackend
 
     def __init__(self, path: str | os.PathLike[str] | None = None, *, nickname: str | None = None) -> None:

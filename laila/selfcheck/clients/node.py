@@ -251,7 +251,7 @@ class NodeClient(ClientBase):
 
 
 class ApplicationClient(NodeClient):
-    """A client that runs apart from the nodes. It has no secret, and works on the node that it last connected to."""
+    """A client that runs apart from the nodes. It has no secret, and works through its latest `laila.connect`."""
 
     ops = ("connect", "memorize", "forget")
 
@@ -261,18 +261,19 @@ class ApplicationClient(NodeClient):
     def hello(self, request: Request, timeout: float) -> dict[str, Any]:
         return ClientBase.hello(self, request, timeout)
 
+    def node(self, at: str | None) -> Any:
+        return self._connection
+
     def connect(self, request: Request, timeout: float) -> dict[str, Any]:
-        """Dial `address` with `credential`, and return the name of the `node` that answers."""
-        from laila.peering.policy import Policy
+        """Connect to `pool` at `address` with `credential`, and return the name of the `node` that answers there."""
+        from laila.connection import connect
 
         self.resources.close()  # an open link to the same node would hide an address that leads nowhere
-        self.policy = self.resources.enter_context(Policy(name=CLIENT_NAME))
-        communication = self.policy.communication
-        host, port = split_address(string_field(request, "address"))
-        self.own = str(
-            communication.add_tcpip_peer(host, port, string_field(request, "credential"), timeout=timeout)
+        address = f"laila://{string_field(request, 'address')}/{string_field(request, 'pool')}"
+        self._connection = self.resources.enter_context(
+            connect(address, secret=string_field(request, "credential"), timeout=timeout)
         )
-        return {"node": communication.links()[0].peer_name}
+        return {"node": self._connection._nodes().require().pick().name}
 
 
 class MemoryClient(NodeClient):

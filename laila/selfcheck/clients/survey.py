@@ -9,12 +9,11 @@ from urllib.parse import parse_qs, urlsplit
 
 from laila.node import config as node_config
 from laila.node.pools import SERVED_KINDS, PoolConfig, address_of, open_pool
-from laila.peering.services import PEER_LIST, RELAY, AccessRules
+from laila.peering.services import PEER_LIST, RELAY, REPLICA_SERVICE, AccessRules
 from laila.peering.verbs.versioned_operations import SERVICE as VERSIONS
 from laila.pools.backend import PoolIdentity, Served
 from laila.pools.backends.server import ServerOptions
 from laila.pools.pool_registry import ALPHA
-from laila.replication.links import SERVICE as REPLICA_SERVICE
 from laila.selfcheck.clients.base import CLIENT_NAME
 from laila.selfcheck.clients.own_node import node_processes
 from laila.selfcheck.inventory import Inventory, PoolInventory, ReplicaInventory

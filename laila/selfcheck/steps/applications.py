@@ -8,17 +8,20 @@ could get in.
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from typing import Any
 
 from laila.lab.drivers.client_connection import OperationResult, RemoteClient
 from laila.lab.drivers.deployment import Deployment, Entrance
 from laila.lab.run.client import ProgramClient
 from laila.lab.run.client_programs import START_TIMEOUT
+from laila.pools.pool_registry import ALPHA
 from laila.selfcheck.commands import command
 from laila.selfcheck.nodes import inventories, pools_of, surroundings, writable_shared_pools
 from laila.selfcheck.session import LailaSession
 from laila.system.concurrency import wait_until
 
 _RETRY_INTERVAL = 0.5
+_REFUSALS = ("AuthenticationFailed", "AccessDenied", "UnknownPool")
 
 
 def deployment_starts(session: LailaSession) -> str:
@@ -52,14 +55,20 @@ def application_connects(session: LailaSession) -> str:
     # A Service leads only to ready pods, and an application's service may wait for healthy nodes.
     session.each(lambda node: session.driver.wait_ready(node, session.thresholds.ready_within))
     nodes = {inventory.name: node for node, inventory in inventories(topology).items()}
+    shared = writable_shared_pools(topology)
+    own = [
+        pool
+        for pool in pools_of(topology, session.names[0])
+        if pool not in shared and all(pool in pools_of(topology, node) for node in session.names)
+    ]
+    pool = [*own, *shared, ALPHA][0]
     ways = []
     for entrance in _entrances(session):
         for address, title in entrance.addresses.items():
-            program, answered = _connect(session, entrance, address)
+            program, answered = _connect(session, entrance, address, pool)
             if (node := nodes.get(answered)) is None:
                 session.fail(f"{title} leads to {answered}, which is not one of the nodes {', '.join(nodes)}")
-            own = [pool for pool in pools_of(topology, node) if pool not in writable_shared_pools(topology)]
-            for pool in own[:1]:
+            if own:
                 _write_and_read(session, program, pool, [node])
         ways.append(f"{entrance.origin} reaches {', '.join(entrance.addresses.values())}")
     return f"{'; '.join(ways)}, with the write credential"
@@ -68,8 +77,8 @@ def application_connects(session: LailaSession) -> str:
 def writes_are_visible(session: LailaSession) -> str:
     """Write to each shared pool as an application, or else through the first node, and read at every node."""
     pools = writable_shared_pools(session.topology)
-    for writer in _writers(session):
-        for pool in pools:
+    for pool in pools:
+        for writer in _writers(session, pool):
             _write_and_read(session, writer, pool, session.names)
     return f"{len(session.names)} nodes serve each write to the pool {', '.join(pools)}"
 
@@ -78,28 +87,28 @@ def _entrances(session: LailaSession) -> list[Entrance]:
     return [entrance for entrance in surroundings(session.topology).entrances if not entrance.not_checked]
 
 
-def _writers(session: LailaSession) -> Iterator[ProgramClient]:
+def _writers(session: LailaSession, pool: str) -> Iterator[ProgramClient]:
     if not (entrances := _entrances(session)):
         yield session.clients[session.names[0]]
     for entrance in entrances:
         for address in entrance.addresses:
-            yield _connect(session, entrance, address)[0]
+            yield _connect(session, entrance, address, pool)[0]
 
 
-def _connect(session: LailaSession, entrance: Entrance, address: str) -> tuple[ProgramClient, str]:
+def _connect(session: LailaSession, entrance: Entrance, address: str, pool: str) -> tuple[ProgramClient, str]:
     """Return the application's program, connected to this address, and the name of the node that has answered."""
     program = _program(session, entrance)
     credential = _credential(session)
 
     def attempt() -> OperationResult:
-        return session.op(program, "connect", address=address, credential=credential)
+        return session.op(program, "connect", address=address, pool=pool, credential=credential)
 
     # A policy may take a moment to admit a new pod, and a Service to list one that has just become ready.
     outcome = wait_until(
         attempt,
         session.thresholds.heal_within,
         interval=_RETRY_INTERVAL,
-        done=lambda outcome: outcome.ok or outcome.error == "AuthenticationFailed",
+        done=lambda outcome: outcome.ok or outcome.error in _REFUSALS,
     )
     if not outcome.ok:
         session.fail(f"{entrance.origin} cannot connect to {entrance.addresses[address]}: {outcome}")
@@ -127,7 +136,10 @@ def _credential(session: LailaSession) -> str:
 def _write_and_read(session: LailaSession, writer: ProgramClient, pool: str, readers: Sequence[str]) -> None:
     seed = session.rng.randrange(1 << 40)
     entry = {"nickname": f"{session.key_prefix}application-{seed}", "value": {"kind": "small", "seed": seed}}
-    stored = session.must(writer, "memorize", entries=[entry], pool=pool)
+    target: dict[str, Any] = (
+        {} if writer in session.applications.values() else {"pool": pool}
+    )  # a connection has only one
+    stored = session.must(writer, "memorize", entries=[entry], **target)
     try:
         for node in readers:
             got = session.op(node, "remember", ids=stored["ids"], pool=pool)
@@ -139,4 +151,4 @@ def _write_and_read(session: LailaSession, writer: ProgramClient, pool: str, rea
                     f"{node} does not serve what an application has written to the pool {pool}: {why}"
                 )
     finally:
-        session.op(writer, "forget", ids=stored["ids"], pool=pool)
+        session.op(writer, "forget", ids=stored["ids"], **target)

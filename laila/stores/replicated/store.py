@@ -16,6 +16,7 @@ from laila.errors import (
     LailaError,
     QuorumLost,
 )
+from laila.pools.application_table import application_key, table_of
 from laila.replication.addresses import Location, Replicas, address_of, is_node, listed_replicas
 from laila.replication.admin import Admin
 from laila.replication.client import Client
@@ -29,7 +30,6 @@ from laila.stores.rows import VersionSummary, key_of
 from laila.stores.table_store import TableStore
 from laila.system.display.store_argument import StoreArgument
 from laila.system.keyring import Secret
-from laila.tables.application_table import application_key, table_of
 
 if TYPE_CHECKING:
     from laila.peering.policy import Policy

@@ -24,8 +24,8 @@ from laila.stores.shared.publisher import some_signers
 from laila.stores.shared.store_directory import StoreDirectory
 from laila.system.files.durable_files import cache_home
 from laila.system.files.paths import local_path
-from laila.system.keyring import Secret, cluster_keyring
-from laila.tables.opening import Storage, directory_of, open_table
+from laila.system.keyring import Secret
+from laila.tables.opening import Storage, directory_of, identity_for, open_table, secret_for
 
 if TYPE_CHECKING:
     from laila.locks import Holder, LockService
@@ -56,9 +56,8 @@ class SharedArtifactStore(Store):
         ['first', 'second']
 
     Args:
-        shared_path: The shared directory, which is created if it is missing. Or a pool, or its address:
-            `postgresql://…`, `s3://…`, or `laila://node1:7400,node2:7400/cluster` for the pool of nodes. With
-            `/cluster/shop`, the application "shop" has its own artifacts and tasks in that pool.
+        shared_path: The shared directory, which is created if it is missing. Or a `Connection`, an address that
+            `laila.connect` takes, or a pool.
         local_cache: A private directory for cached copies and for the record of versions seen. Each store uses its own
             subdirectory. Defaults to a directory in LAILA_STATE_DIR, or else in the user's cache directory.
         identity: The identity that signs new versions. Defaults to that of this node or user.
@@ -110,8 +109,9 @@ class SharedArtifactStore(Store):
             from laila.stores.shared import on_pool
 
             with contextlib.ExitStack() as undo:
-                table = undo.enter_context(open_table(shared_path, cluster_keyring(secret)))
-                keys = rows.store_keys(table, identity, trust, secret)
+                secret = secret_for(shared_path, secret)
+                table = undo.enter_context(open_table(shared_path, secret))
+                keys = rows.store_keys(table, identity or identity_for(shared_path), trust, secret)
                 self._engine = on_pool.OnPool(table, keys, home, cache_bytes, timeout, node)
                 undo.pop_all()
         self.shared_path = self._engine.location

@@ -69,6 +69,13 @@ def with_options(url: str, options: Mapping[str, object]) -> str:
     return url
 
 
+def with_application(address: str, application: str) -> str:
+    """Return the address of one application in the pool at this address."""
+    if address.startswith("laila://"):
+        return f"{address}/{application}"
+    return with_options(address, {"application": application})
+
+
 def _login_end(rest: str) -> int:
     """Length of `user:password@` at the beginning of an address without its scheme; 0 when it has none.
 

@@ -48,14 +48,14 @@ class Artifacts:
 class Entries:
     @cached_property
     def cluster(self):
-        return laila.peers[laila.add_peer("laila:7400", failover=True)]
+        return laila.connect("laila://laila:7400/cluster")
 
     def write(self, key, value):
-        self.cluster.memorize(laila.constant([value, padding(value)], nickname=key), pool="cluster").wait()
+        self.cluster.memorize(laila.constant([value, padding(value)], nickname=key)).wait()
 
     def read(self, key):
         try:
-            return self.cluster.remember(nickname=key, pool="cluster").data[0]
+            return self.cluster.remember(nickname=key).data[0]
         except EntryNotFound:
             return None
 

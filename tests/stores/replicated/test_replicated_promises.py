@@ -363,10 +363,10 @@ def test_a_large_write_and_small_ones_of_the_same_name_do_not_starve(cluster: Cl
 def test_a_client_that_reaches_only_a_follower_is_relayed(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def peer(links: Links, address: str) -> Any:
+    def peer(links: Links, address: str, **options: bool) -> Any:
         if address != url(follower):
             raise Unreachable("there is no route")
-        return reachable(links, address)
+        return reachable(links, address, **options)
 
     follower, reachable = cluster.by_role(cluster.admin())[-1], Links.peer
     monkeypatch.setattr(Links, "peer", peer)

@@ -1,9 +1,10 @@
-"""laila on three `laila node` processes, each serving a directory. The client calls the public verbs on a pool."""
+"""laila on three `laila node` processes, each serving a directory. The client knows the address of one of them."""
 
 from __future__ import annotations
 
 import json
 import os
+import secrets
 import subprocess
 import sys
 import time
@@ -15,7 +16,6 @@ from typing import Any
 
 import laila
 import laila.locks
-import laila.pools
 from laila.cli.main import COMMANDS
 
 from . import slow_link
@@ -27,13 +27,15 @@ START_TIMEOUT = 60.0
 
 
 class Laila(ReplicaContender):
-    """The pool as a user would open it."""
+    """The pool `cluster`, as an application would reach it."""
 
     def __init__(self, place: Place) -> None:
         super().__init__(place)
         self.host = slow_link.HOST if os.environ.get("BENCH_SLOW_LINK") else "127.0.0.1"
         self.addresses = [f"laila://{self.host}:{place.port(number)}/{STORE}" for number in range(SERVERS)]
-        self.pool: Any = None
+        self.connection: Any = None
+        self.target: dict[str, str] = {}
+        """The further arguments of each verb."""
 
     def serve(self, number: int) -> Sequence[str]:
         place = self.place
@@ -50,27 +52,32 @@ class Laila(ReplicaContender):
             "LAILA_STATE_DIR": str(own / "state"),
             "LAILA_REPLICAS": f"{STORE}={own / 'data'}",
             "LAILA_LOG_LEVEL": "warning",
+            "LAILA_POOLS": f"cluster=replicated:{STORE}",
         }
-        if os.environ.get("BENCH_NODE_POOL"):
-            os.environ["LAILA_POOLS"] = f"cluster=replicated:{STORE}"
         return [sys.executable, "-m", "laila.cli.main", "node"]
 
     def connect(self) -> None:
         self.await_nodes()
-        # A build that is given with --against may be from before the class moved.
-        kind = getattr(laila.pools, "ReplicatedPool", None) or laila.ReplicatedPool
-        self.pool = kind(self.addresses, secret=self.place.secret)
+        laila.ReplicatedPool(self.addresses, secret=self.place.secret).close()  # creates the store
+        node = f"{self.host}:{self.place.port(secrets.randbelow(SERVERS))}"
+        if hasattr(laila, "connect"):
+            self.connection = laila.connect(f"laila://{node}/cluster", secret=self.place.secret)
+        else:  # a build that is given with --against
+            policy = laila.Policy()
+            self.connection = policy.peers[policy.add_peer(node, self.place.secret, failover=True)]
+            self.target = {"pool": "cluster"}
+        self.connection.exists("anything", **self.target).wait()
 
     def put(self, name: str, value: bytes) -> None:
-        laila.memorize(laila.constant(value, nickname=name), pool=self.pool).wait()
+        self.connection.memorize(laila.constant(value, nickname=name), **self.target).wait()
 
     def get(self, name: str) -> bytes:
-        value: bytes = laila.remember(name, pool=self.pool).data
+        value: bytes = self.connection.remember(name, **self.target).data
         return value
 
     def put_many(self, values: Mapping[str, bytes]) -> None:
         entries = [laila.constant(value, nickname=name) for name, value in values.items()]
-        laila.memorize(entries, pool=self.pool).wait()
+        self.connection.memorize(entries, **self.target).wait()
 
     def back_up(self, file: Path) -> None:
         self.run_backup_command("create", file)
@@ -90,11 +97,13 @@ class Laila(ReplicaContender):
 
     def updates(self) -> Sequence[Update]:
         def update(name: str, function: Callable[[bytes], bytes]) -> None:
-            laila.update(name, function, pool=self.pool)
+            self.connection.update(name, function, **self.target)
 
         return [update]
 
     def lock(self, name: str) -> Callable[[], AbstractContextManager[object]]:
+        if not self.target:
+            return self.connection.lock(name, timeout=None, ttl=LOCK_TTL).hold  # type: ignore[no-any-return]
         nodes = ",".join(f"127.0.0.1:{self.place.port(number)}" for number in range(SERVERS))
         service = laila.locks.connect(
             f"laila://{nodes}/cluster", secret=self.place.secret, ttl=LOCK_TTL, timeout=START_TIMEOUT
@@ -102,10 +111,7 @@ class Laila(ReplicaContender):
         return service.lock(name, timeout=None).hold
 
     def watch(self, prefix: str, existing: int) -> Iterator[object]:
-        policy = laila.Policy()
-        follower = ((self.leader() or 0) + 1) % SERVERS
-        node = policy.add_peer(f"127.0.0.1:{self.place.port(follower)}", self.place.secret)
-        changes = policy.watch(prefix=prefix, pool="cluster", policy=node)
+        changes: Iterator[object] = self.connection.watch(prefix=prefix, **self.target)
         for _ in range(existing):
             next(changes)
         return changes

@@ -63,7 +63,6 @@ BATCHES = (
     *ONCE,
 )
 VARIABLES = {
-    "follower": {"BENCH_NODE_POOL": "1"},
     "distant": {"BENCH_SLOW_LINK": "1"},
     "narrow": {"BENCH_SLOW_LINK": "1"},
 }

@@ -57,7 +57,8 @@ def fill(cluster: Cluster, count: int) -> None:
 
 def listing_time(cluster: Cluster) -> float:
     def list_few(turn: int) -> None:
-        check(len(laila.keys(client_of(cluster).pool, prefix="few-").data) == LISTED, "the listing")
+        client = client_of(cluster)
+        check(len(client.connection.keys(prefix="few-", **client.target).data) == LISTED, "the listing")
 
     return median_time(list_few, cluster.seconds)
 
@@ -97,7 +98,6 @@ def restore(cluster: Cluster) -> Numbers:
     fill(cluster, cluster.names)
     backing_up = run("create")
     last = client.get(f"few-{LISTED - 1}")
-    client.pool.close()
     for number in range(SERVERS):
         cluster.kill(number, wipe=True)
     cluster.start()
@@ -110,16 +110,16 @@ def restore(cluster: Cluster) -> Numbers:
 
 def array(cluster: Cluster) -> Numbers:
     """Write one array and read it. The growth of this process during the read is a multiple of the array's size."""
-    pool = client_of(cluster).pool
+    client = client_of(cluster)
     value = np.arange(cluster.sizes.array // 8)
     entry = laila.constant(value, nickname="array")
     cluster.await_quiet()
-    writing = timed(lambda: laila.memorize(entry, pool=pool).wait())
+    writing = timed(lambda: client.connection.memorize(entry, **client.target).wait())
     cluster.await_quiet()  # the third member may still be fetching it
     memory.reset_peak(os.getpid())
     before = memory.resident(os.getpid())
     began = time.perf_counter()
-    result = laila.remember("array", pool=pool).data
+    result = client.connection.remember("array", **client.target).data
     reading = time.perf_counter() - began
     growth = memory.peak(os.getpid()) - before
     check(np.array_equal(result, value), "get after put")

@@ -9,7 +9,7 @@ import tempfile
 import threading
 import time
 from collections import defaultdict
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import Any
@@ -65,13 +65,9 @@ def crowd(count: int) -> Numbers:
 
 def latency(count: int) -> Numbers:
     with server("postgres") as postgres:
-        on_postgres = _latencies(postgres.url, lambda: {"pool": PostgresPool(postgres.url)}, count)
+        on_postgres = _latencies(postgres.url, count)
     with replicas(SECRET) as nodes:
-
-        def first_node() -> dict[str, Any]:
-            return {"pool": "cluster", "policy": laila.add_peer(min(nodes), SECRET)}
-
-        on_nodes = _latencies(f"laila://{','.join(nodes)}/cluster", first_node, count)
+        on_nodes = _latencies(f"laila://{min(nodes)}/cluster", count)
     return {
         f"latency.{leg}_{storage}": 1000 * statistics.median(seconds)
         for storage, legs in (("postgres", on_postgres), ("nodes", on_nodes))
@@ -79,7 +75,17 @@ def latency(count: int) -> Numbers:
     }
 
 
-def _latencies(address: str, connect: Callable[[], dict[str, Any]], count: int) -> dict[str, list[float]]:
+def _connect(address: str) -> tuple[Any, dict[str, Any]]:
+    """Return the storage for agents, and the arguments with which the verbs reach it."""
+    if hasattr(laila, "connect"):
+        connection = laila.connect(address, secret=SECRET)
+        return connection, {"policy": connection}
+    if address.startswith("laila://"):  # a build that is given with --against
+        return address, {"pool": "cluster", "policy": laila.add_peer(address.split("/")[2], SECRET)}
+    return address, {"pool": PostgresPool(address)}
+
+
+def _latencies(address: str, count: int) -> dict[str, list[float]]:
     """Return the seconds from each new task to its start in another process, and from its end to its reader."""
     starts = FORK.Queue()
 
@@ -89,12 +95,14 @@ def _latencies(address: str, connect: Callable[[], dict[str, Any]], count: int) 
         return {"ended": time.monotonic()}
 
     def work() -> None:
-        with new_agent(address) as worker:
-            serve(worker.start_heartbeat(), function, _new_tasks(worker, connect()))
+        storage, target = _connect(address)
+        with new_agent(storage) as worker:
+            serve(worker.start_heartbeat(), function, _new_tasks(worker, target))
 
     seconds: dict[str, list[float]] = {"start": [], "result": []}
-    with forked(work), new_agent(address) as reader:
-        target = connect()
+    with forked(work), contextlib.ExitStack() as stack:
+        storage, target = _connect(address)
+        reader = stack.enter_context(new_agent(storage))
         for number in pauses(count):
             began = time.monotonic()
             laila.memorize(laila.constant(number, nickname=f"{JOBS}{number}"), **target).wait()

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import importlib
-import os
 import re
 import socket
 import socketserver
@@ -57,7 +56,6 @@ def server(kind: str) -> Iterator[Any]:
 def replicas(secret: str) -> Iterator[list[str]]:
     """Yield the `HOST:PORT` of three nodes whose pool `cluster` is on their replicas."""
     place = Place(Path(tempfile.mkdtemp()), free_ports(2 * SERVERS), secret)
-    os.environ["BENCH_NODE_POOL"] = "1"
     with contextlib.closing(Cluster("laila", place, 0.0, 0, Sizes())) as cluster:
         cluster.start()
         cluster.client.put("ready", b"")

@@ -10,8 +10,7 @@ include: [@EXAMPLE_FILE@] # without the example service: [@NODES_FILE@]
 #     networks: [peers, default] # omit `default` if your files name its networks
 #     secrets: [{source: laila_write_credential, target: laila_secret}] # or laila_read_credential
 #     environment:
-#       LAILA_NODE: laila:7400
-#       LAILA_LOCKS: laila://node1:7400,node2:7400,node3:7400/cluster
+#       LAILA_STORE: laila://laila:7400/cluster/your-application # for laila.connect()
 #       LAILA_SECRET_FILE: /run/secrets/laila_secret
 #       LAILA_STATE_DIR: /tmp/state
 #

@@ -15,8 +15,7 @@ services:
     cap_drop: [ALL]
     security_opt: ["no-new-privileges:true"]
     environment:
-      LAILA_NODE: laila:7400 # the name `laila` leads to any running node
-      LAILA_LOCKS: laila://node1:7400,node2:7400,node3:7400/cluster
+      LAILA_STORE: laila://laila:7400/cluster/tickets # any running node, the pool, and this application's name
       LAILA_SECRET_FILE: /run/secrets/laila_secret
       LAILA_STATE_DIR: /tmp/state
     healthcheck: # tests begin when it passes

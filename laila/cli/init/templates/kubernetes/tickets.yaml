@@ -24,8 +24,8 @@ spec:
           ports: [{name: http, containerPort: 8000}]
           readinessProbe: {tcpSocket: {port: http}, periodSeconds: 1} # tests begin when it passes
           env:
-            - {name: LAILA_NODE, value: "laila:7400"} # the Service `laila` leads to any ready node
-            - {name: LAILA_LOCKS, value: "laila://laila:7400/cluster"}
+            # The Service of the nodes, the pool, and this application's name.
+            - {name: LAILA_STORE, value: "laila://laila:7400/cluster/tickets"}
             - {name: LAILA_SECRET_FILE, value: /run/secrets/laila/secret}
             - {name: LAILA_ALSO_ACCEPT, value: /run/secrets/laila/also-accept}
             - {name: LAILA_STATE_DIR, value: /tmp/state}

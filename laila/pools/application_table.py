@@ -18,7 +18,8 @@ from msgspec.structs import replace
 from laila.codec import Buffer
 from laila.pools.lock_queue import LockCall, Reply, Submission
 from laila.pools.table import APPLICATION_SEPARATOR, StoredRow, Table, TableInfo
-from laila.replication.addresses import is_application_name
+from laila.system.name_rules import is_application_name
+from laila.system.servers.server_address import with_application
 
 _COMMON_SPACES = ("certificates", "restores")
 """The spaces that describe the whole storage: whose signatures count, and when it was last restored."""
@@ -59,9 +60,9 @@ class ApplicationTable(Table):
     """The rows of one application in another table, which stays its caller's to close."""
 
     def __init__(self, table: Table, application: str) -> None:
-        self.location = f"{table.location}/{application}"
+        self.location = with_application(table.location, application)
         if table.argument is not None:
-            self.argument = table.argument._replace(where=f"{table.argument.where}/{application}")
+            self.argument = table.argument._replace(where=with_application(table.argument.where, application))
         self._table = table
         self._application = application
 
@@ -108,9 +109,6 @@ class ApplicationTable(Table):
 
     def wait(self, key: str, version: str | None, timeout: float, *, patient: bool = False) -> bool:
         return self._table.wait(self._key(key), version, timeout, patient=patient)
-
-    def require_common(self, timeout: float) -> bool:
-        return self._table.require_common(timeout)
 
     def submit_lock_calls(self, calls: Sequence[LockCall], reply: Reply) -> Submission:
         return self._table.submit_lock_calls(

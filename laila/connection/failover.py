@@ -1,4 +1,4 @@
-"""The calls of a peer behind a load balancer: they wait while its node is replaced, and then go to the next node.
+"""The calls on the entries of nodes: they wait while no node can take them, and go to the next one if theirs fails.
 
 A call is sent again only if that cannot apply it twice: it is a read, or it is known not to have run. A node that is
 stopping refuses new calls in that way, so a planned restart fails no call. Calls keep their order: while one is held,
@@ -7,7 +7,8 @@ later ones are held behind it, and none goes to another link until the previous 
 A node that reports no quorum may be cut off from the others. Its link is given up, so that the address is dialed again.
 So is that of a node whose disk does not respond.
 
-Failover between nodes is opt-in. Most pools belong to one node, and silently switching nodes would look like data loss.
+The calls on a replicated pool wait here only until a leader is known. Its own client then repeats them, and can do so
+even after a lost answer.
 """
 
 from __future__ import annotations
@@ -23,10 +24,17 @@ from laila.peering.futures import Future
 from laila.peering.limits import Limits
 from laila.peering.transport.link import Link
 from laila.peering.verbs.call_future import CallFuture
+from laila.peering.verbs.versioned_calls import VersionedFuture
 from laila.peering.wire.messages import WRITES
+from laila.pools.backend import is_transient
+from laila.pools.base import Pool
+from laila.replication.addresses import replicas_command
+from laila.tables.pool_nodes import Node, PoolNodes
 
 RETRY_INTERVAL = 0.05
 """Seconds between attempts to send the held calls."""
+_POLL_INTERVAL = 0.005
+"""The same during the first of those intervals, in which a new connection or a new leader is usually ready."""
 
 
 @dataclass(slots=True, eq=False)
@@ -34,23 +42,33 @@ class _Call:
     number: int
     future: CallFuture
     send: Callable[[Link], None]
+    run: Callable[[Pool], None]
+    node: Node | None = None
     link: Link | None = None
-    has_left_node: bool = False
+    error: LailaError | None = None
+    """Why the last attempt has failed."""
+    is_superseded: bool = False
+    """Whether a later write of one of its entries has been sent, which it must not overwrite."""
     deadline: float | None = None
     """The monotonic time at which the call is given up. It is set when the call is held."""
 
 
 class Failover:
-    """Sends calls to whichever node answers at `address`, and is the driver of their futures. Thread-safe.
+    """Sends calls to one of the nodes, and is the driver of their futures. Thread-safe.
 
-    `route` returns the current link, or raises PeerLost. `in_io_thread` tells whether the caller must not wait.
+    `replicated_pool` returns the pool on which calls run directly, or None while they cannot. `in_io_thread` tells
+    whether the caller must not wait.
     """
 
     def __init__(
-        self, address: str, route: Callable[[], Link], limits: Limits, in_io_thread: Callable[[], bool]
+        self,
+        nodes: PoolNodes,
+        replicated_pool: Callable[[], Pool | None],
+        limits: Limits,
+        in_io_thread: Callable[[], bool],
     ) -> None:
-        self.address = address
-        self._route = route
+        self._nodes = nodes
+        self._replicated_pool = replicated_pool
         self._limits = limits
         self._in_io_thread = in_io_thread
         self._changed = threading.Condition()
@@ -58,53 +76,61 @@ class Failover:
         self._sent: dict[Future, _Call] = {}
         self._held: dict[Future, _Call] = {}
         self._link: Link | None = None
-        self._refused: tuple[Link | None, float] = None, 0.0
-        """The link of a node that is stopping, and the monotonic time until which it gets no more calls."""
+        self._last_writes: dict[str, _Call] = {}
+        """For each entry with an unfinished write, the one that was sent last."""
         self._sender: threading.Thread | None = None
         """The thread that sends the held calls. It runs only while there are any."""
         self._closed = False
 
-    def submit(self, future: CallFuture, send: Callable[[Link], None]) -> None:
-        """Call `send` with a link, now or when there is one. Waits while `max_requests` calls are held."""
+    @property
+    def is_idle(self) -> bool:
+        """Whether no call is held, so that a new one would overtake none."""
+        return self._sender is None
+
+    def submit(self, future: CallFuture, send: Callable[[Link], None], run: Callable[[Pool], None]) -> None:
+        """Call `send` with a link or `run` with the pool, now or later. Waits while `max_requests` calls are held."""
         future.driver = self
-        future.add_done_callback(self._forget)
         with self._changed:
             while len(self._held) >= self._limits.max_requests:
                 if self._must_not_wait():
-                    raise Busy(f"{len(self._held)} calls are waiting for {self.address}; try again later")
+                    raise Busy(
+                        f"{len(self._held)} calls are waiting for {self._nodes.address}; try again later"
+                    )
                 self._changed.wait()
-            call = _Call(next(self._numbers), future, send)
+            if self._closed:
+                raise Closed(f"the connection to {self._nodes.address} was closed")
+            call = _Call(next(self._numbers), future, send, run)
+            future.add_done_callback(lambda _: self._forget(call))
             if self._sender is not None or not self._assign_link(call):
                 self._hold(call)
                 return
         try:
             self._send(call)
         except BaseException:
-            self._forget(future)
+            self._forget(call)
             raise
 
     def retry(self, future: CallFuture, error: LailaError) -> bool:
         """Hold a failed call if it may be sent again, and return whether it is held."""
-        is_unfit = isinstance(error, QuorumLost) or (
-            isinstance(error, StorageError) and error.reason == "hung"
-        )
-        if is_unfit or isinstance(error, PeerLost):
-            repeatable = getattr(error, "executed", "") == "no" or future.op not in WRITES
-        else:
-            repeatable = isinstance(error, Closed) and _is_long_poll(future)
-        if is_unfit and (sent := self._sent.get(future)) is not None:
-            repeatable = repeatable and not sent.has_left_node
-            sent.has_left_node = True
-            if sent.link is not None and not sent.link.retired_as:
-                sent.link.retire(
-                    "closing", "this client tries another node, because that one cannot serve it"
-                )
-                sent.link.end_long_polls()
-        with self._changed:
-            if not repeatable or self._closed or future not in self._sent:
+        call = self._sent.get(future)
+        if call is None or call.node is None:
+            return False
+        is_stopping = isinstance(error, Closed) and _is_long_poll(future)
+        if not (is_stopping or is_transient(error)) or isinstance(error, DeadlineExceeded):
+            return False
+        if isinstance(error, QuorumLost) or (isinstance(error, StorageError) and error.reason == "hung"):
+            self._nodes.leave(call.node)
+        elif not isinstance(error, Busy):
+            self._nodes.avoid(call.node)
+        if future.op in WRITES:
+            has_not_run = isinstance(error, Busy) or getattr(error, "executed", "") == "no"
+            # A link that is lost or closing fails the later write too.
+            if not has_not_run or (call.is_superseded and not isinstance(error, PeerLost)):
                 return False
-            call = self._sent.pop(future)
-            self._refused = call.link, time.monotonic() + self._limits.request_timeout / 2
+        with self._changed:
+            if self._closed or self._sent.pop(future, None) is None:
+                return False
+            call.error = error
             self._hold(call)
         return True
 
@@ -152,21 +178,29 @@ class Failover:
         return any(call.future.op in WRITES for calls in (self._held, self._sent) for call in calls.values())
 
     def _assign_link(self, call: _Call) -> bool:
-        """Record the call as sent on the current link. Return False if it cannot be sent yet."""
+        """Record the call as sent on the link to a node. Return False if it cannot be sent now."""
+        view = self._nodes.view
+        if view.replicas is not None or not view.nodes:
+            return False
         try:
-            link = self._route()
+            node = view.pick()
         except LailaError:
             return False
-        refused, until = self._refused
-        if link.retired_as == "closing" or (link is refused and time.monotonic() < until):
-            return False
-        if link is not self._link and self._awaits_answers():
+        link = node.link
+        if link is None or (link is not self._link and self._awaits_answers()):
             return False
         if link is not call.link and _is_long_poll(call.future):
             call.deadline = None  # one wait may outlast several nodes of a rollout
         self._link = link
+        call.node = node
         call.link = link
         self._sent[call.future] = call
+        # A conditional write cannot overwrite a later one.
+        if call.future.op in WRITES and not isinstance(call.future, VersionedFuture):
+            for key in call.future.ids:
+                if (earlier := self._last_writes.get(key)) is not None and earlier.number < call.number:
+                    earlier.is_superseded = True
+                self._last_writes[key] = call
         return True
 
     def _awaits_answers(self) -> bool:
@@ -187,9 +221,12 @@ class Failover:
     def _must_not_wait(self) -> bool:
         return threading.current_thread() is self._sender or self._in_io_thread()
 
-    def _forget(self, future: Future) -> None:
+    def _forget(self, call: _Call) -> None:
         with self._changed:
-            self._sent.pop(future, None)
+            self._sent.pop(call.future, None)
+            for key in call.future.ids if self._last_writes else ():
+                if self._last_writes.get(key) is call:
+                    del self._last_writes[key]
             self._changed.notify_all()
 
     def _send(self, call: _Call) -> None:
@@ -201,42 +238,77 @@ class Failover:
             call.future.failed(error)
 
     def _run(self) -> None:
+        began = time.monotonic()
         while True:
-            time.sleep(RETRY_INTERVAL)
-            self._expire()
+            time.sleep(_POLL_INTERVAL if time.monotonic() < began + RETRY_INTERVAL else RETRY_INTERVAL)
             self._send_held()
+            self._expire()
             with self._changed:
                 if not self._held:
                     self._sender = None
+                    self._changed.notify_all()
                     return
 
     def _send_held(self) -> None:
-        """Send the held calls, oldest first, until there is no link or one of them has been refused."""
+        """Send the held calls, oldest first, until there is no way or one of them has been refused."""
         last = -1
         while True:
+            pool = self._replicated_pool()
             with self._changed:
                 call = min(self._held.values(), key=lambda held: held.number, default=None)
-                if call is None or call.number <= last or not self._assign_link(call):
+                if call is None or call.number <= last or self._closed:
+                    return
+                if not (self._assign_link(call) if pool is None else not self._awaits_answers()):
                     return
                 del self._held[call.future]
+                self._changed.notify_all()
             last = call.number
             try:
-                self._send(call)
+                if pool is None:
+                    self._send(call)
+                else:
+                    call.run(pool)
                 call.future.detach()
             except Exception as error:  # its caller gets the error
                 call.future.reject(error)
 
     def _expire(self) -> None:
+        """Fail the held calls whose time is up, and all of them if waiting would not help."""
+        view = self._nodes.view
+        refusal = None if view.nodes or is_transient(view.problem) else self._nodes.explained(view.error())
         now = time.monotonic()
-        timeout = self._limits.request_timeout
         with self._changed:
-            expired = [call for call in self._held.values() if self._closed or (call.deadline or now) < now]
+            expired = [
+                call
+                for call in self._held.values()
+                if self._closed or refusal or (call.deadline or now) < now
+            ]
             for call in expired:
                 del self._held[call.future]
-        when = "before the peer was closed" if self._closed else f"within {timeout:g} s"
+            self._changed.notify_all()
         for call in expired:
-            text = f"{call.future.what}: no node at {self.address} took the call {when}; it has not run"
-            call.future.reject(PeerLost(text, executed="no"))
+            call.future.reject(type(refusal)(**refusal.fields()) if refusal else self._not_taken(call))
+
+    def _not_taken(self, call: _Call) -> LailaError:
+        what = call.future.what
+        if self._closed:
+            return Closed(f"{what}: the connection was closed before a node took the call; it has not run")
+        if call.error is not None and not isinstance(call.error, PeerLost | Closed):
+            return call.error
+        view = self._nodes.view
+        waited = f"{self._limits.request_timeout:g} s"
+        if view.nodes and view.replicas is not None:
+            problems = view.replicas.problems()
+            details = "; ".join(f"{address}: {problem}" for address, problem in problems.items())
+            return QuorumLost(
+                f"{what}: no majority of the replicas has answered for {waited}, and the call has not run ({details}); "
+                f"see {replicas_command(view.replicas.listed, 'status')}",
+                executed="no",
+                reasons=problems,
+            )
+        return PeerLost(
+            f"{what}: no node took the call within {waited}; it has not run ({view.problem})", executed="no"
+        )
 
 
 def _is_long_poll(future: Future) -> bool:

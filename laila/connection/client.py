@@ -1,0 +1,349 @@
+"""`Connection`, the one client of an application.
+
+It keeps only what may be copied into another process: an address, a credential and a key. Each process opens its own
+`Session` on first use. The locks, the store and the agents are those of the packages below, on that session's links.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import os
+import secrets
+import socket
+import threading
+import weakref
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from laila.connection.sessions import NodesSession, Session
+from laila.errors import BadConfig, BadValue, Closed, UnknownPeer
+from laila.peering.verbs.call_future import CallFuture
+from laila.peering.verbs.memory_api import MemoryApi
+from laila.peering.verbs.versioned_calls import VersionedFuture
+from laila.pools.application_table import table_of
+from laila.pools.base import Pool
+from laila.replication.addresses import DEFAULT_POOL, NodesAddress, is_node
+from laila.system.closable import Closable
+from laila.system.display.prompt import Facts
+from laila.system.forks import PerProcess, unlocked_in_child
+from laila.system.identity import client_identity
+from laila.system.keyring import Keyring, Secret, cluster_keyring
+from laila.system.servers.server_address import without_password
+from laila.tables.node_table import NodeTable
+from laila.tables.opening import TableSource, open_pool
+from laila.tables.retrying_table import MAX_OUTAGE, RetryingTable
+
+if TYPE_CHECKING:
+    from laila.agents import DistributedAgent
+    from laila.locks import Lock, LockService
+    from laila.stores.shared import SharedArtifactStore
+    from laila.tables.pool_nodes import PoolNodes
+
+STORE_ENV = "LAILA_STORE"
+_SERVERS = ("postgresql://", "postgres://", "s3://")
+_EXAMPLES = "laila://HOST:PORT/cluster/APPLICATION, postgresql://USER@HOST/DATABASE or s3://BUCKET/PREFIX"
+
+
+def connect(
+    address: str | None = None,
+    *,
+    secret: Secret | None = None,
+    identity_dir: str | os.PathLike[str] | None = None,
+    timeout: float = MAX_OUTAGE,
+) -> Connection:
+    """Return an application's client for the entries, locks, artifacts and tasks at one address.
+
+    Nothing is contacted until the first call, so the result can be a global of a module. One node is enough: the client
+    learns of the others, and goes on with them when that one fails. docs/library/connection.md has the details.
+
+    Example:
+        >>> import laila
+        >>> with laila.Policy() as node, node.listen("127.0.0.1:0") as listener:
+        ...     with laila.connect(f"laila://{listener.address}/alpha/shop", secret=listener.secret) as cluster:
+        ...         with cluster.lock("report"):
+        ...             cluster.update("reports", lambda count: count + 1, default=0).data
+        1
+
+    Args:
+        address: `laila://HOST:PORT[,HOST:PORT…]/POOL[/APPLICATION]`, or the address of a `PostgresPool` or an `S3Pool`,
+            which may have the option `application`. An application shares no names with others. Defaults to
+            LAILA_STORE.
+        secret: A credential or the cluster's secret, or the `Path` of its file. Defaults to the file in
+            LAILA_SECRET_FILE. Nodes require one. On a server, it makes the processes trust each other's signatures.
+        identity_dir: A directory from `laila id`, for nodes whose access rules allow only certain ids. Any number of
+            processes may use it at once. Its key also signs artifacts and results. Defaults to LAILA_IDENTITY_DIR.
+        timeout: Seconds for which a call waits for the nodes or the server, as during a restart.
+
+    Raises:
+        BadConfig: There is no address, or it is invalid; nodes need a secret; or `identity_dir` has no key.
+    """
+    return Connection(address, secret=secret, identity_dir=identity_dir, timeout=timeout)
+
+
+class _Pickled(NamedTuple):
+    """A connection without its credential. The files are used only where they exist."""
+
+    token: str
+    address: str
+    secret_file: Path | None
+    identity_dir: Path | None
+    timeout: float
+
+
+_connections: weakref.WeakValueDictionary[str, Connection] = weakref.WeakValueDictionary()
+"""The connections of this process by their tokens, so that a pickle that returns here has its credential again."""
+_unpickled: dict[_Pickled, Connection] = {}
+"""Those that pickles have opened. All tasks of a worker share one."""
+_unpickling = unlocked_in_child(threading.Lock())
+
+
+class Connection(MemoryApi, TableSource, Closable):
+    """The client that `laila.connect` returns, with the same arguments. Thread-safe.
+
+    It has the verbs on entries, such as `memorize`, `update` and `watch`, bound to the address's pool. A call waits up
+    to `timeout` seconds for a node or a server. It is sent again if it is a read, or is known not to have run. A wait
+    or a watch outlasts any outage within its own timeout.
+
+    A forked child opens its own links. A pickle has the address but no credential, so the process that loads it needs
+    LAILA_SECRET_FILE, or a server's password in the server's own variable.
+
+    Example:
+        >>> import laila
+        >>> with laila.Policy() as node, node.listen("127.0.0.1:0") as listener:
+        ...     with laila.connect(f"laila://{listener.address}/alpha", secret=listener.secret) as cluster:
+        ...         _ = cluster.memorize(laila.constant([1, 2], nickname="pair")).wait()
+        ...         cluster.remember("pair").data
+        [1, 2]
+
+    Attributes:
+        address: The address, without a password.
+        timeout: Seconds for which a call waits for the nodes or the server.
+    """
+
+    def __init__(
+        self,
+        address: str | None = None,
+        *,
+        secret: Secret | None = None,
+        identity_dir: str | os.PathLike[str] | None = None,
+        timeout: float = MAX_OUTAGE,
+    ) -> None:
+        address = _checked_address(address)
+        if isinstance(timeout, bool) or not isinstance(timeout, int | float) or not 0 < timeout < math.inf:
+            raise BadConfig(f"timeout must be a positive number of seconds, not {timeout!r}")
+        self.timeout = timeout
+        self._given_address = address
+        self._keyring = cluster_keyring(secret)
+        self._identity = client_identity(identity_dir)
+        self._secret_file = secret.absolute() if isinstance(secret, Path) else None
+        self._identity_dir = Path(identity_dir).absolute() if identity_dir else None
+        self._nodes_address: NodesAddress | None = None
+        self._pool: Pool | None = None
+        if is_node(address):
+            self._nodes_address = NodesAddress.parse(address, DEFAULT_POOL)
+            self._nodes_address.require_ports()
+            self.address = str(self._nodes_address)
+            if self._keyring is None:
+                raise BadConfig(f"{self.address} needs a credential; set LAILA_SECRET_FILE, or pass secret=")
+        else:
+            self._pool = open_pool(address)  # it connects on first use, and again in a forked child
+            self._pool.nickname = self._pool.place
+            self.address = without_password(address)
+        self._session = PerProcess(self._open_session)
+        self._mutex = unlocked_in_child(threading.RLock())
+        self._agents: list[DistributedAgent] = []
+        self._lock_services: dict[float | None, LockService] = {}
+        self._artifacts: SharedArtifactStore | None = None
+        self._closed = False
+        self._token = secrets.token_hex(8)
+        _connections[self._token] = self
+
+    # -- the other parts --
+
+    def lock(self, name: str, *, timeout: float | None = 30.0, ttl: float | None = None) -> Lock:
+        """Return a lock that excludes all clients of this address, for `with` or `async with`.
+
+        Args:
+            name: The lock's name.
+            timeout: Seconds that `with` waits for another holder, or None for no limit.
+            ttl: Seconds after which a dead holder's lock is released. The default is 10.
+
+        Raises:
+            BadName: `name` is not a valid name.
+            BadConfig: `ttl` is out of range.
+        """
+        with self._mutex:
+            self._require_open()
+            if ttl not in self._lock_services:
+                self._lock_services[ttl] = self._open_locks(ttl)
+            return self._lock_services[ttl].lock(name, timeout=timeout)
+
+    @property
+    def artifacts(self) -> SharedArtifactStore:
+        """The store of this address's signed artifacts. For other options, use `SharedArtifactStore(connection, …)`."""
+        from laila.stores.shared import SharedArtifactStore
+
+        self._require_open()
+        if self._artifacts is None:
+            store = SharedArtifactStore(self)  # it may wait for the nodes, so the mutex is not held
+            with self._mutex:
+                if self._artifacts is None:
+                    self._artifacts = store
+                else:
+                    store.close()
+        return self._artifacts
+
+    def agent(self, agent_id: str | None = None, **options: Any) -> DistributedAgent:
+        """Return a new agent that shares this address's tasks. It is closed with the connection at the latest.
+
+        Args:
+            agent_id: The agent's name. Defaults to the host's name and the process id.
+            **options: Those of `DistributedAgent`, such as `expiry` and `capabilities`.
+        """
+        from laila.agents import DistributedAgent
+
+        with self._mutex:
+            self._require_open()
+            agent = DistributedAgent(agent_id or f"{socket.gethostname()}-{os.getpid()}", self, **options)
+            self._agents = [*(other for other in self._agents if not other._closed), agent]
+        return agent
+
+    def close(self) -> None:
+        """Close the agents and the store, release the locks, and give unfinished writes a few seconds. Idempotent."""
+        with self._mutex:
+            if self._closed:
+                return
+            self._closed = True
+            parts: list[Closable | None] = [*self._lock_services.values(), self._artifacts, *self._agents]
+        with contextlib.ExitStack() as stack:
+            if self._pool is not None:
+                stack.callback(self._pool.close)
+            stack.callback(self._session.close)
+            for part in parts:
+                if part is not None:
+                    stack.callback(part.close)
+
+    def __repr__(self) -> str:
+        return f"<Connection {self.address}{' closed' if self._closed else ''}>"
+
+    def _facts(self) -> Facts:
+        return {"address": self.address, "state": "closed" if self._closed else "open"}
+
+    def __reduce__(self) -> tuple[Callable[[_Pickled], Connection], tuple[_Pickled]]:  # type: ignore[override]
+        return _unpickle, (
+            _Pickled(self._token, self.address, self._secret_file, self._identity_dir, self.timeout),
+        )
+
+    def _require_open(self) -> None:
+        if self._closed:
+            raise Closed(f"the connection to {self.address} was closed; connect again")
+
+    def _open_session(self, *, is_forked: bool) -> Session:
+        if self._nodes_address is None:
+            return Session(self._pool, self.timeout)
+        assert self._keyring is not None
+        return NodesSession(self._nodes_address, self._keyring, self._identity, self.timeout)
+
+    def _nodes(self) -> PoolNodes:
+        session = self._session()
+        assert isinstance(session, NodesSession)
+        return session.nodes
+
+    def _open_locks(self, ttl: float | None) -> LockService:
+        from laila import locks
+        from laila.locks.lock_server import ServerSettings
+        from laila.locks.table_lock import TableService
+
+        if self._nodes_address is None:
+            # A renewal needs a shorter timeout than the pool's, so locks have their own connection.
+            service = locks.connect(self._given_address, ttl=ttl)
+        else:
+            service = TableService(
+                self._table(create=False), ServerSettings.parse(self.address, {"ttl": ttl})[0]
+            )
+        service.max_outage = self.timeout
+        return service
+
+    # -- for stores and agents --
+
+    def _table(self, *, create: bool) -> RetryingTable:
+        self._require_open()
+        if self._nodes_address is None:
+            assert self._pool is not None
+            table = self._pool.table
+        else:
+            table = table_of(NodeTable(self._nodes_address, self._nodes), self._nodes_address.application)
+        return RetryingTable(table, create=create, max_outage=self.timeout)
+
+    def _table_opener(self) -> Callable[[], RetryingTable]:
+        return partial(_table_of_new_connection, self._given_address, self._keyring, self._identity_dir)
+
+    # -- the verbs --
+
+    def _call(self, future: CallFuture, pool: Any, arguments: Any) -> None:
+        if pool is not None or future.persist or self._closed:
+            self._refuse(pool)
+        self._session().call(future, arguments)
+
+    def _call_versioned(self, future: VersionedFuture, pool: Any) -> None:
+        if pool is not None or self._closed:
+            self._refuse(pool)
+        future.resumes = True
+        self._session().call_versioned(future)
+
+    def _refuse(self, pool: object) -> None:
+        self._require_open()
+        if pool is None:
+            raise BadValue("a connection has no pool of this process; leave out persist=")
+        self._check_pool(pool)
+
+    def _check_pool(self, pool: object) -> None:
+        raise BadValue(f"a connection works on the pool of its address, {self.address}; leave out pool=")
+
+    def _find_node(self, name: str) -> MemoryApi:
+        raise UnknownPeer("a connection chooses its nodes itself; leave out policy=, or use laila.add_peer")
+
+
+def _checked_address(address: object) -> str:
+    if address is None:
+        address = os.environ.get(STORE_ENV, "").strip()
+        if not address:
+            raise BadConfig(f"no address was given; set {STORE_ENV} to one like {_EXAMPLES}")
+    if not isinstance(address, str) or not (is_node(address) or address.startswith(_SERVERS)):
+        raise BadConfig(f"laila.connect takes an address like {_EXAMPLES}")  # this one may hold a password
+    return address
+
+
+def _unpickle(pickled: _Pickled) -> Connection:
+    original = _connections.get(pickled.token)
+    if original is not None:
+        return original
+    key = pickled._replace(token="")
+    with _unpickling:
+        if key not in _unpickled or _unpickled[key]._closed:
+            _unpickled[key] = Connection(
+                _with_own_password(pickled.address),
+                secret=_if_present(pickled.secret_file),
+                identity_dir=_if_present(pickled.identity_dir),
+                timeout=pickled.timeout,
+            )
+        return _unpickled[key]
+
+
+def _with_own_password(address: str) -> str:
+    """Return this process's LAILA_STORE if it is this address with a password, and otherwise the address."""
+    own = os.environ.get(STORE_ENV, "").strip()
+    return own if own.startswith(_SERVERS) and without_password(own) == address else address
+
+
+def _if_present(path: Path | None) -> Path | None:
+    return path if path is not None and os.access(path, os.R_OK) else None
+
+
+def _table_of_new_connection(
+    address: str, keyring: Keyring | None, identity_dir: Path | None
+) -> RetryingTable:
+    return Connection(address, secret=keyring, identity_dir=identity_dir)._table(create=False)

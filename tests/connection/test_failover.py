@@ -1,0 +1,192 @@
+"""The calls of a connection while no node answers at its address. The nodes are policies of this process."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+import laila
+from laila import Connection, Limits, Policy, constant
+from laila.errors import Closed, DeadlineExceeded, PeerLost
+from laila.pools import SqlitePool
+from tests.peering.support import SECRET
+from tests.support.ports import free_port
+from tests.support.waiting import wait_until
+
+StartNode = Callable[..., Policy]
+
+
+@pytest.fixture
+def address() -> str:
+    return f"127.0.0.1:{free_port()}"
+
+
+@pytest.fixture
+def start_node(address: str, tmp_path: Path) -> Iterator[StartNode]:
+    """A function that starts a node at the address. All of them serve the same file."""
+    with ExitStack() as stack:
+
+        def start(**limits: int) -> Policy:
+            node = stack.enter_context(Policy(limits=Limits(**limits)))
+            node.memory.extend(stack.enter_context(SqlitePool(tmp_path / "pool")), "cluster")
+            node.listen(address, SECRET)
+            return node
+
+        yield start
+
+
+@pytest.fixture
+def connection(address: str) -> Iterator[Connection]:
+    with laila.connect(f"laila://{address}/cluster", secret=SECRET, timeout=60) as opened:
+        yield opened
+
+
+def client_of(connection: Connection) -> Policy:
+    return connection._session()._policy
+
+
+def test_calls_wait_for_the_first_node_and_reach_it_in_order(
+    connection: Connection, start_node: StartNode
+) -> None:
+    writes = [connection.memorize(constant(value, nickname="last")) for value in (1, bytes(1 << 20), 3)]
+    cancelled = connection.memorize(constant(4, nickname="last"))
+    cancelled.abandon()
+    read = connection.remember(nickname="last")
+    start_node()
+    assert read.data == 3
+    assert [write.exception for write in writes] == [None] * 3
+    assert isinstance(cancelled.exception, DeadlineExceeded)
+
+
+def test_a_call_waits_only_until_the_timeout(address: str) -> None:
+    with laila.connect(f"laila://{address}/cluster", secret=SECRET, timeout=0.2) as connection:
+        with pytest.raises(PeerLost, match=rf"it has not run .*{address}") as raised:
+            connection.memorize(constant(1)).wait()
+        assert raised.value.executed == "no"
+
+
+def test_closing_fails_the_held_calls(connection: Connection) -> None:
+    read = connection.remember(nickname="anything")
+    connection.close()
+    with pytest.raises(Closed, match="before a node took the call"):
+        read.wait()
+    with pytest.raises(Closed, match="connect again"):
+        connection.remember(nickname="anything").wait()
+
+
+def test_a_write_that_may_have_run_is_not_repeated(
+    connection: Connection, start_node: StartNode, address: str
+) -> None:
+    release = threading.Event()
+    node = start_node(workers=1)
+    connection.memorize(constant(0)).wait()
+    node.executor().submit(lambda: release.wait(60), pool=node.memory.pool("cluster"))
+    write = connection.memorize(constant(1))
+    read = connection.keys()
+    client_of(connection).peers[node.global_id].ping(60)
+    node.communication.remove_connection(node.communication.connections[0])
+    release.set()
+    node.listen(address, SECRET)
+    assert isinstance(write.exception, PeerLost)
+    assert write.exception.executed == "maybe"
+    assert read.exception is None
+
+
+def test_a_call_that_crosses_the_goodbye_is_answered(
+    connection: Connection, start_node: StartNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("laila.peering.communication.GOODBYE_TIMEOUT", 60.0)
+    node = start_node()
+    connection.memorize(constant(0)).wait()
+    client = client_of(connection)
+    link = node.peers[client.global_id].link
+    blocked = threading.Event()  # the client does not read the goodbye
+    release = threading.Event()
+    client.communication.reactor.call_soon(lambda: (blocked.set(), release.wait(60)))
+    blocked.wait(60)
+    stopping = threading.Thread(target=node.close, args=(60,))
+    stopping.start()
+    wait_until(lambda: link.retired_as, "the goodbye")
+    stopping.join(0.2)
+    write = connection.memorize(constant(1))
+    release.set()
+    stopping.join()
+    assert write.exception is None
+
+
+def test_a_writer_that_waits_for_the_link_does_not_block_the_held_calls(
+    connection: Connection, start_node: StartNode
+) -> None:
+    node = start_node(max_requests=2)
+    connection.memorize(constant(0)).wait()
+    link = client_of(connection).peers[node.global_id].link
+    blocked = threading.Event()
+    release = threading.Event()
+    node.executor().drain(0)
+    node.communication.reactor.call_soon(lambda: (blocked.set(), release.wait(60)))
+    blocked.wait(60)
+    with ThreadPoolExecutor(1) as thread:
+        writes = thread.submit(
+            lambda: [connection.memorize(constant(value, nickname="last")) for value in range(3)]
+        )
+        wait_until(lambda: link._driver, "the third write waits for the first")
+        release.set()
+        node.close(60)
+        start_node()
+        assert [write.exception for write in writes.result()] == [None] * 3
+    assert connection.remember(nickname="last").data == 2
+
+
+def test_a_wait_gets_the_whole_timeout_in_each_failover(
+    connection: Connection, start_node: StartNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    clock = SimpleNamespace(monotonic=time.monotonic, sleep=time.sleep)
+    monkeypatch.setattr("laila.connection.failover.time", clock)
+    failover = connection._session()._failover
+    with ThreadPoolExecutor(1) as thread:
+        waiting = thread.submit(connection.wait_for, "awaited", timeout=60)
+        wait_until(lambda: failover._held, "the wait is held")
+        with start_node():
+            wait_until(lambda: failover._sent, "the wait is sent")
+            clock.monotonic = lambda: time.monotonic() + 3600
+        start_node().memorize(constant(1, nickname="awaited"), pool="cluster").wait()
+        assert waiting.result().data == 1
+
+
+def test_a_watch_outlasts_an_outage_that_is_longer_than_the_timeout(
+    address: str, start_node: StartNode
+) -> None:
+    with (
+        laila.connect(f"laila://{address}/cluster", secret=SECRET, timeout=0.05) as connection,
+        ThreadPoolExecutor(1) as thread,
+    ):
+        waiting = thread.submit(next, connection.watch("plan", timeout=60))
+        for _ in range(3):
+            assert isinstance(connection.exists("plan").exception, PeerLost)
+        start_node().memorize(constant(1, nickname="plan"), pool="cluster").wait()
+        assert waiting.result().data == 1
+
+
+def test_a_prefix_watch_resumes_at_the_next_node(connection: Connection, start_node: StartNode) -> None:
+    with start_node():
+        connection.memorize(constant(1, nickname="jobs/a")).wait()
+        jobs = connection.watch(prefix="jobs/", timeout=60)
+        assert next(jobs).nickname == "jobs/a"
+    start_node()
+    connection.memorize(constant(2, nickname="jobs/b")).wait()
+    assert next(jobs).nickname == "jobs/b"
+
+
+@pytest.mark.real
+def test_an_agent_may_be_created_before_its_nodes(connection: Connection, start_node: StartNode) -> None:
+    with connection.agent() as worker, ThreadPoolExecutor(1) as thread:
+        running = thread.submit(worker.run, lambda task: {"done": task}, ["a"])
+        start_node()
+        assert running.result().finished == 1
