@@ -113,10 +113,14 @@ def _check_usage(arguments: argparse.Namespace) -> None:
         raise UsageError(f"--timeout {arguments.timeout:g} is out of range; it must be 0 or more seconds")
 
 
+def _names_store(arguments: argparse.Namespace) -> bool:
+    return bool(arguments.store) or not (arguments.locks or os.environ.get(_LOCKS_ENV))
+
+
 def _address(arguments: argparse.Namespace) -> str:
     if arguments.locks and arguments.store:
         raise UsageError("specify only one of --store and --locks")
-    if arguments.locks or (not arguments.store and os.environ.get(_LOCKS_ENV)):
+    if not _names_store(arguments):
         return str(arguments.locks or os.environ[_LOCKS_ENV])
     store: str = arguments.store or os.environ.get(STORE_ENV, "").strip()
     if not store.startswith(("laila://", "postgresql://", "postgres://", "s3://")):
@@ -142,9 +146,12 @@ def _connect(arguments: argparse.Namespace) -> Iterator[LockService]:
 
             options["secret"] = command_keyring(arguments.secret_file)
             stack.enter_context(command_policy(arguments))  # as the first policy, it becomes the active one
-        elif arguments.secret_file or arguments.identity_dir:
-            raise UsageError("only nodes take --secret-file and --identity-dir; leave them out")
-        yield stack.enter_context(connect(address, **options))
+        if _names_store(arguments):  # PostgreSQL's advisory locks would not exclude those of `laila.connect`
+            from laila.locks.table_lock import connect_table
+
+            yield stack.enter_context(connect_table(address, **options))
+        else:
+            yield stack.enter_context(connect(address, **options))
 
 
 def _named_lock(arguments: argparse.Namespace, service: LockService) -> Lock:

@@ -7,6 +7,7 @@ It keeps only what may be copied into another process: an address, a credential 
 from __future__ import annotations
 
 import contextlib
+import itertools
 import math
 import os
 import secrets
@@ -20,7 +21,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from laila.connection.sessions import NodesSession, Session
 from laila.errors import BadConfig, BadValue, Closed, UnknownPeer
-from laila.peering.verbs.call_future import CallFuture
+from laila.peering.verbs.call_future import CallFuture, at_exit, log_unread_failures
 from laila.peering.verbs.memory_api import MemoryApi
 from laila.peering.verbs.versioned_calls import VersionedFuture
 from laila.pools.application_table import table_of
@@ -28,7 +29,7 @@ from laila.pools.base import Pool
 from laila.replication.addresses import DEFAULT_POOL, NodesAddress, is_node
 from laila.system.closable import Closable
 from laila.system.display.prompt import Facts
-from laila.system.forks import PerProcess, unlocked_in_child
+from laila.system.forks import PerProcess, connected, unlocked_in_child
 from laila.system.identity import client_identity
 from laila.system.keyring import Keyring, Secret, cluster_keyring
 from laila.system.servers.server_address import without_password
@@ -98,6 +99,9 @@ _connections: weakref.WeakValueDictionary[str, Connection] = weakref.WeakValueDi
 _unpickled: dict[_Pickled, Connection] = {}
 """Those that pickles have opened. All tasks of a worker share one."""
 _unpickling = unlocked_in_child(threading.Lock())
+_exits_registered: set[int] = set()
+_agents: weakref.WeakSet[DistributedAgent] = weakref.WeakSet()
+_naming = unlocked_in_child(threading.Lock())
 
 
 class Connection(MemoryApi, TableSource, Closable):
@@ -152,6 +156,7 @@ class Connection(MemoryApi, TableSource, Closable):
             self._pool = open_pool(address)  # it connects on first use, and again in a forked child
             self._pool.nickname = self._pool.place
             self.address = without_password(address)
+        self._last_nodes: PoolNodes | None = None
         self._session = PerProcess(self._open_session)
         self._mutex = unlocked_in_child(threading.RLock())
         self._agents: list[DistributedAgent] = []
@@ -160,6 +165,7 @@ class Connection(MemoryApi, TableSource, Closable):
         self._closed = False
         self._token = secrets.token_hex(8)
         _connections[self._token] = self
+        _register_exit()  # now, so that the program's later exit handlers run first
 
     # -- the other parts --
 
@@ -200,14 +206,16 @@ class Connection(MemoryApi, TableSource, Closable):
         """Return a new agent that shares this address's tasks. It is closed with the connection at the latest.
 
         Args:
-            agent_id: The agent's name. Defaults to the host's name and the process id.
+            agent_id: The agent's name. Defaults to the host's name and the process id, and for a further agent of the
+                process also a number.
             **options: Those of `DistributedAgent`, such as `expiry` and `capabilities`.
         """
         from laila.agents import DistributedAgent
 
-        with self._mutex:
+        with self._mutex, _naming:
             self._require_open()
-            agent = DistributedAgent(agent_id or f"{socket.gethostname()}-{os.getpid()}", self, **options)
+            agent = DistributedAgent(agent_id or _new_agent_id(), self, **options)
+            _agents.add(agent)
             self._agents = [*(other for other in self._agents if not other._closed), agent]
         return agent
 
@@ -243,9 +251,15 @@ class Connection(MemoryApi, TableSource, Closable):
 
     def _open_session(self, *, is_forked: bool) -> Session:
         if self._nodes_address is None:
-            return Session(self._pool, self.timeout)
-        assert self._keyring is not None
-        return NodesSession(self._nodes_address, self._keyring, self._identity, self.timeout)
+            session = Session(self._pool, self.timeout)
+        else:
+            assert self._keyring is not None
+            known = self._last_nodes and self._last_nodes.view
+            session = NodesSession(self._nodes_address, self._keyring, self._identity, self.timeout, known)
+            self._last_nodes = session.nodes
+        connected.add(session)
+        _register_exit()
+        return session
 
     def _nodes(self) -> PoolNodes:
         session = self._session()
@@ -253,17 +267,15 @@ class Connection(MemoryApi, TableSource, Closable):
         return session.nodes
 
     def _open_locks(self, ttl: float | None) -> LockService:
-        from laila import locks
         from laila.locks.lock_server import ServerSettings
-        from laila.locks.table_lock import TableService
+        from laila.locks.table_lock import TableService, connect_table
 
+        options = {"ttl": ttl, "timeout": min(self.timeout, ServerSettings().timeout)}
         if self._nodes_address is None:
             # A renewal needs a shorter timeout than the pool's, so locks have their own connection.
-            service = locks.connect(self._given_address, ttl=ttl)
+            service = connect_table(self._given_address, ttl=ttl)
         else:
-            service = TableService(
-                self._table(create=False), ServerSettings.parse(self.address, {"ttl": ttl})[0]
-            )
+            service = TableService(self._table(create=False), ServerSettings.parse(self.address, options)[0])
         service.max_outage = self.timeout
         return service
 
@@ -305,6 +317,27 @@ class Connection(MemoryApi, TableSource, Closable):
 
     def _find_node(self, name: str) -> MemoryApi:
         raise UnknownPeer("a connection chooses its nodes itself; leave out policy=, or use laila.add_peer")
+
+
+def _register_exit() -> None:
+    if os.getpid() not in _exits_registered:
+        _exits_registered.add(os.getpid())
+        at_exit(_finish_at_exit)
+
+
+def _finish_at_exit() -> None:
+    for connection in list(_connections.values()):
+        if not connection._closed and (session := connection._session.opened) is not None:
+            session.finish_at_exit()
+    log_unread_failures()
+
+
+def _new_agent_id() -> str:
+    """Return the first of HOST-PID, HOST-PID-2 and so on that no open agent has. The caller holds `_naming`."""
+    first = f"{socket.gethostname()}-{os.getpid()}"
+    taken = {agent.agent_id for agent in _agents if not agent._closed}
+    names = itertools.chain([first], (f"{first}-{number}" for number in itertools.count(2)))
+    return next(name for name in names if name not in taken)
 
 
 def _checked_address(address: object) -> str:

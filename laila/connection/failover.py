@@ -2,7 +2,8 @@
 
 A call is sent again only if that cannot apply it twice: it is a read, or it is known not to have run. A node that is
 stopping refuses new calls in that way, so a planned restart fails no call. Calls keep their order: while one is held,
-later ones are held behind it, and none goes to another link until the previous link has answered all of its calls.
+later ones are held behind it, and none goes to another link until the previous link has answered all of its calls. Any
+call may have to be sent again, so one on the same entry waits for its answer, unless both only read.
 
 A node that reports no quorum may be cut off from the others. Its link is given up, so that the address is dialed again.
 So is that of a node whose disk does not respond.
@@ -14,9 +15,10 @@ even after a lost answer.
 from __future__ import annotations
 
 import itertools
+import math
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
 from laila.errors import Busy, Closed, DeadlineExceeded, LailaError, PeerLost, QuorumLost, StorageError
@@ -24,15 +26,19 @@ from laila.peering.futures import Future
 from laila.peering.limits import Limits
 from laila.peering.transport.link import Link
 from laila.peering.verbs.call_future import CallFuture
+from laila.peering.verbs.long_poll import MAX_HOLD
 from laila.peering.verbs.versioned_calls import VersionedFuture
-from laila.peering.wire.messages import WRITES
+from laila.peering.wire.messages import KEYS, WRITES
 from laila.pools.backend import is_transient
 from laila.pools.base import Pool
+from laila.pools.ids import resolve_ids
 from laila.replication.addresses import replicas_command
 from laila.tables.pool_nodes import Node, PoolNodes
 
 RETRY_INTERVAL = 0.05
 """Seconds between attempts to send the held calls."""
+_MIN_WAIT = 1.0
+"""Seconds by which a wait is held beyond its own timeout, so that a short one outlasts a change of nodes."""
 _POLL_INTERVAL = 0.005
 """The same during the first of those intervals, in which a new connection or a new leader is usually ready."""
 
@@ -47,8 +53,10 @@ class _Call:
     link: Link | None = None
     error: LailaError | None = None
     """Why the last attempt has failed."""
-    is_superseded: bool = False
-    """Whether a later write of one of its entries has been sent, which it must not overwrite."""
+    keys: frozenset[str] = frozenset()
+    """The ids and nicknames of its entries. A wait has none, because it keeps no order."""
+    wait_ends: float = math.inf
+    """For a wait: the monotonic time at which its caller's own timeout ends."""
     deadline: float | None = None
     """The monotonic time at which the call is given up. It is set when the call is held."""
 
@@ -76,8 +84,9 @@ class Failover:
         self._sent: dict[Future, _Call] = {}
         self._held: dict[Future, _Call] = {}
         self._link: Link | None = None
-        self._last_writes: dict[str, _Call] = {}
-        """For each entry with an unfinished write, the one that was sent last."""
+        self._sent_by_key: dict[str, set[_Call]] = {}
+        self._has_news = False
+        """Whether a call has ended since the held ones were last tried."""
         self._sender: threading.Thread | None = None
         """The thread that sends the held calls. It runs only while there are any."""
         self._closed = False
@@ -99,7 +108,7 @@ class Failover:
                 self._changed.wait()
             if self._closed:
                 raise Closed(f"the connection to {self._nodes.address} was closed")
-            call = _Call(next(self._numbers), future, send, run)
+            call = _new_call(next(self._numbers), future, send, run)
             future.add_done_callback(lambda _: self._forget(call))
             if self._sender is not None or not self._assign_link(call):
                 self._hold(call)
@@ -122,14 +131,13 @@ class Failover:
             self._nodes.leave(call.node)
         elif not isinstance(error, Busy):
             self._nodes.avoid(call.node)
-        if future.op in WRITES:
-            has_not_run = isinstance(error, Busy) or getattr(error, "executed", "") == "no"
-            # A link that is lost or closing fails the later write too.
-            if not has_not_run or (call.is_superseded and not isinstance(error, PeerLost)):
-                return False
+        if future.op in WRITES and not (isinstance(error, Busy) or getattr(error, "executed", "") == "no"):
+            return False
         with self._changed:
-            if self._closed or self._sent.pop(future, None) is None:
+            is_overdue = call.deadline is not None and self._deadline_of(call) < time.monotonic()
+            if self._closed or is_overdue or future not in self._sent:
                 return False
+            self._unsend(call)
             call.error = error
             self._hold(call)
         return True
@@ -187,7 +195,7 @@ class Failover:
         except LailaError:
             return False
         link = node.link
-        if link is None or (link is not self._link and self._awaits_answers()):
+        if link is None or (link is not self._link and self._awaits_answers()) or self._would_overtake(call):
             return False
         if link is not call.link and _is_long_poll(call.future):
             call.deadline = None  # one wait may outlast several nodes of a rollout
@@ -195,13 +203,29 @@ class Failover:
         call.node = node
         call.link = link
         self._sent[call.future] = call
-        # A conditional write cannot overwrite a later one.
-        if call.future.op in WRITES and not isinstance(call.future, VersionedFuture):
-            for key in call.future.ids:
-                if (earlier := self._last_writes.get(key)) is not None and earlier.number < call.number:
-                    earlier.is_superseded = True
-                self._last_writes[key] = call
+        for key in call.keys:
+            self._sent_by_key.setdefault(key, set()).add(call)
         return True
+
+    def _unsend(self, call: _Call) -> None:
+        if self._sent.pop(call.future, None) is not None:
+            for key in call.keys:
+                self._sent_by_key[key].discard(call)
+                if not self._sent_by_key[key]:
+                    del self._sent_by_key[key]
+
+    def _would_overtake(self, call: _Call) -> bool:
+        """Return whether a call could take effect before one that was sent earlier, if that is sent again."""
+        if call.future.op is KEYS:
+            earlier: Iterable[_Call] = self._sent.values()
+        else:
+            earlier = (other for key in call.keys for other in self._sent_by_key.get(key, ()))
+        return any(call.future.op in WRITES or other.future.op in WRITES for other in earlier)
+
+    def _deadline_of(self, call: _Call) -> float:
+        # A long transfer may outlast several nodes of a rollout.
+        timeout = self._limits.request_timeout
+        return max(call.deadline or time.monotonic() + timeout, call.future.progressed_at + timeout)
 
     def _awaits_answers(self) -> bool:
         return not all(map(_is_long_poll, self._sent))
@@ -211,9 +235,7 @@ class Failover:
             sender = threading.Thread(target=self._run, name="laila-failover", daemon=True)
             sender.start()
             self._sender = sender
-        timeout = self._limits.request_timeout
-        # A long transfer may outlast several nodes of a rollout.
-        call.deadline = max(call.deadline or time.monotonic() + timeout, call.future.progressed_at + timeout)
+        call.deadline = self._deadline_of(call)
         self._held[call.future] = call
 
     # -- without the lock --
@@ -223,10 +245,8 @@ class Failover:
 
     def _forget(self, call: _Call) -> None:
         with self._changed:
-            self._sent.pop(call.future, None)
-            for key in call.future.ids if self._last_writes else ():
-                if self._last_writes.get(key) is call:
-                    del self._last_writes[key]
+            self._unsend(call)
+            self._has_news = True
             self._changed.notify_all()
 
     def _send(self, call: _Call) -> None:
@@ -240,7 +260,10 @@ class Failover:
     def _run(self) -> None:
         began = time.monotonic()
         while True:
-            time.sleep(_POLL_INTERVAL if time.monotonic() < began + RETRY_INTERVAL else RETRY_INTERVAL)
+            pause = _POLL_INTERVAL if time.monotonic() < began + RETRY_INTERVAL else RETRY_INTERVAL
+            with self._changed:
+                self._changed.wait_for(lambda: self._has_news, pause)
+                self._has_news = False
             self._send_held()
             self._expire()
             with self._changed:
@@ -277,12 +300,15 @@ class Failover:
         view = self._nodes.view
         refusal = None if view.nodes or is_transient(view.problem) else self._nodes.explained(view.error())
         now = time.monotonic()
+
+        def is_over(call: _Call) -> bool:
+            if view.is_compared and call.wait_ends + _MIN_WAIT < now:
+                return True
+            # Calls that a node is answering have timeouts of their own, and the held ones only wait for their turn.
+            return (call.deadline or now) < now and not self._awaits_answers()
+
         with self._changed:
-            expired = [
-                call
-                for call in self._held.values()
-                if self._closed or refusal or (call.deadline or now) < now
-            ]
+            expired = [call for call in self._held.values() if self._closed or refusal or is_over(call)]
             for call in expired:
                 del self._held[call.future]
             self._changed.notify_all()
@@ -296,7 +322,7 @@ class Failover:
         if call.error is not None and not isinstance(call.error, PeerLost | Closed):
             return call.error
         view = self._nodes.view
-        waited = f"{self._limits.request_timeout:g} s"
+        waited = "its timeout" if call.wait_ends < time.monotonic() else f"{self._limits.request_timeout:g} s"
         if view.nodes and view.replicas is not None:
             problems = view.replicas.problems()
             details = "; ".join(f"{address}: {problem}" for address, problem in problems.items())
@@ -309,6 +335,19 @@ class Failover:
         return PeerLost(
             f"{what}: no node took the call within {waited}; it has not run ({view.problem})", executed="no"
         )
+
+
+def _new_call(
+    number: int, future: CallFuture, send: Callable[[Link], None], run: Callable[[Pool], None]
+) -> _Call:
+    call = _Call(number, future, send, run)
+    if not isinstance(future, VersionedFuture):
+        call.keys = frozenset(resolve_ids(future.ids, nicknames=True))
+    elif not future.long_poll:
+        call.keys = frozenset(future.request.ids)
+    elif future.request.seconds < MAX_HOLD:
+        call.wait_ends = time.monotonic() + future.request.seconds
+    return call
 
 
 def _is_long_poll(future: Future) -> bool:

@@ -8,7 +8,6 @@ from __future__ import annotations
 import os
 import threading
 import time
-import weakref
 from collections.abc import Callable
 from functools import partial
 from typing import Any, TypeVar
@@ -20,7 +19,7 @@ from laila.peering.limits import client_limits
 from laila.peering.peer import CallRequest, request_of, versioned_request_of
 from laila.peering.policy import Policy
 from laila.peering.transport.link import Link
-from laila.peering.verbs.call_future import CallFuture, at_exit, left_to_parent
+from laila.peering.verbs.call_future import CallFuture, left_to_parent
 from laila.peering.verbs.pool_operations import perform
 from laila.peering.verbs.versioned_calls import VersionedFuture
 from laila.peering.verbs.versioned_operations import VersionedOperation
@@ -34,7 +33,7 @@ from laila.system import forks
 from laila.system.identity import Identity
 from laila.system.keyring import Keyring
 from laila.system.servers import interrupts
-from laila.tables.pool_nodes import PoolNodes
+from laila.tables.pool_nodes import PoolNodes, View
 from laila.tables.retrying_table import Outage, retry_pauses
 
 T = TypeVar("T")
@@ -43,7 +42,7 @@ T = TypeVar("T")
 class _OwnPolicy(Policy):
     """A policy that the program does not see. It repeats the calls on a pool during an outage."""
 
-    _outlasts_main_thread = True
+    _is_hidden = True
 
     def __init__(self, timeout: float) -> None:
         super().__init__(name=f"laila-client-{os.getpid()}", limits=client_limits(request_timeout=timeout))
@@ -83,7 +82,6 @@ class Session:
     def __init__(self, pool: Pool | None, timeout: float) -> None:
         self._pool = pool
         self._policy = _OwnPolicy(timeout)
-        forks.connected.add(self)
 
     def call(self, future: CallFuture, arguments: Any) -> None:
         self._policy._call(future, self._pool, arguments)
@@ -99,6 +97,9 @@ class Session:
         self._finish_calls()
         self._policy.close()
 
+    def finish_at_exit(self) -> None:
+        """Let the last writes finish. A server's pool needs nothing for that."""
+
     def _finish_calls(self) -> None:
         """End the waits, and give the other calls a few seconds."""
         self._policy._long_polls.close()
@@ -106,16 +107,24 @@ class Session:
 
 
 class NodesSession(Session):
-    """The calls of one process on a pool of nodes. They go to the leader of a replicated pool, and else to a node."""
+    """The calls of one process on a pool of nodes. They go to the leader of a replicated pool, and else to a node.
+
+    `known` is what the parent of a forked process has learned of the nodes.
+    """
 
     def __init__(
-        self, address: NodesAddress, keyring: Keyring, principal: Identity | None, timeout: float
+        self,
+        address: NodesAddress,
+        keyring: Keyring,
+        principal: Identity | None,
+        timeout: float,
+        known: View | None,
     ) -> None:
         super().__init__(None, timeout)
         communication = self._policy.communication
         communication.act_for(principal)
         reactor = communication.reactor
-        self.nodes = PoolNodes(address, keyring, self._policy, self)
+        self.nodes = PoolNodes(address, keyring, self._policy, self, known=known, owns_policy=True)
         self._address = address
         self._pool_name = f"{address.name}/{address.application}".removesuffix("/")
         self._timeout = timeout
@@ -124,8 +133,6 @@ class NodesSession(Session):
         self._failover = Failover(
             self.nodes, self._replicated_pool, self._policy.limits, lambda: reactor.inside
         )
-        self._pid = os.getpid()
-        at_exit(partial(_finish_at_exit, weakref.ref(self)))
 
     def call(self, future: CallFuture, arguments: Any) -> None:
         if self._failover.is_idle and (pool := self._replicated_pool()) is not None:
@@ -151,6 +158,10 @@ class NodesSession(Session):
         self.nodes.close()
         self._close_replicated()
         self._policy.close()
+
+    def finish_at_exit(self) -> None:
+        self._finish_calls()
+        self._policy.communication.stop()  # without a goodbye, the nodes would notice only the silence
 
     def _finish_calls(self) -> None:
         self._failover.close(_patience())
@@ -193,10 +204,3 @@ class NodesSession(Session):
 
 def _patience() -> float:
     return interrupts.patience() if interrupts.follows_ctrl_c() else DRAIN_TIMEOUT
-
-
-def _finish_at_exit(reference: weakref.ref[NodesSession]) -> None:
-    """Let the last writes finish before the links say goodbye."""
-    session = reference()
-    if session is not None and session._pid == os.getpid():
-        session._finish_calls()

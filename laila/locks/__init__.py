@@ -42,7 +42,7 @@ def connect(url: str, **options: Any) -> LockService:
             - `redis://[user:password@]host[:port][/db]`, `rediss://...` for TLS, or `unix:///run/redis.sock`.
             - `etcd://host[:port]`, or `etcds://...` for TLS.
             - `postgresql://user@host/database`, which uses advisory locks. With the option `application` or `pool`, the
-              locks are rows of that pool, as on nodes.
+              locks are rows of that pool instead, like those of `laila.connect` and of nodes.
             - `kubernetes://NAMESPACE[?context=NAME][&kubeconfig=FILE]`, which uses one Lease object per lock.
         **options: `node` is this node's name in messages about the holder. The servers also accept `ttl` (seconds
             until a dead holder's lock is released, 10 by default), `timeout` (seconds per request, 5 by default) and
@@ -74,7 +74,7 @@ def names_table(url: str) -> bool:
     """Return whether the locks at an address are rows of a pool. PostgreSQL's own locks belong to no pool."""
     if url.startswith(("postgresql://", "postgres://")):
         options, _ = split("a lock service", url, ("application", "pool"), {})
-        return "application" in options or options.get("pool", "laila") != "laila"
+        return "application" in options or "pool" in options
     return url.startswith(("laila://", "s3://"))
 
 

@@ -28,12 +28,13 @@ from laila.codec import Encoded
 from laila.errors import Corrupt, LailaError
 from laila.pools.backend import EntrySummary, Transactional
 from laila.pools.entries import EXPIRING, MAX_TIME, deadline_of, retention_of, with_deadline
-from laila.pools.ids import APPLICATION_ENTRY, COPY, EXPIRY, pin_key, split_reference
+from laila.pools.ids import COPY, EXPIRY, pin_key, split_application_entry, split_reference
 from laila.pools.listing import deadlines, matching
 from laila.pools.server_clock import ServerClock
 from laila.pools.variable_index import RecordStore, VariableIndex
 from laila.system import forks
 from laila.system.clock import Clock, Pace
+from laila.system.name_rules import is_application_name
 
 Items = Sequence[tuple[str, Encoded]]
 
@@ -55,6 +56,9 @@ class ExpiringStore(RecordStore, Protocol):
     @property
     def place(self) -> str: ...
     def put(self, key: str, record: Encoded) -> None: ...
+    def application(self, name: str) -> ExpiringStore: ...
+    @property
+    def expiry(self) -> Expiry: ...
 
 
 def recent_time(clock: Clock) -> float:
@@ -77,6 +81,8 @@ class Expiry:
         self.in_background = True
         """Whether a thread reclaims expired entries. Otherwise only `Pool.remove_expired` does."""
         self._backend = pool.backend
+        self.whole: Expiry | None = None
+        """In the pool of an application: that of the whole pool, whose scans cover all applications."""
         self.in_use = False
         """Whether this process has written an expiring record to the pool."""
         self._pool: ExpiringStore = weakref.proxy(pool)
@@ -176,13 +182,19 @@ class Expiry:
             if deadline := deadline_of(record):
                 self._schedule(key, deadline)
 
-    def _renew_notice(self) -> None:
+    def _renew_notice(self, at_least_until: float = 0.0) -> None:
         now = self.now()
         valid_until = self._notice()
-        if valid_until is None or abs(valid_until - now) > 2 * SCAN_INTERVAL or valid_until <= now:
+        if (
+            valid_until is None
+            or abs(valid_until - now) > 2 * SCAN_INTERVAL
+            or valid_until <= max(now, at_least_until)
+        ):
             self._pool.put(NOTICE_KEY, Encoded(msgpack.packb(["constant", None, 0, now + SCAN_INTERVAL])))
             if valid_until is not None:
                 self._schedule_scan(now)
+            if self.whole is not None:  # a node looks only at that notice
+                self.whole._renew_notice(at_least_until=now + SCAN_INTERVAL)
 
     def _notice(self) -> float | None:
         """Return the time in the notice, or None if there is none. A damaged notice counts as a very old one."""
@@ -199,9 +211,7 @@ class Expiry:
         """Remove all expired records, schedule the other expiring ones, and return how many were removed."""
         began = self.now()
         removed = 0
-        # Only the pool of an application knows which of its entries a manifest keeps.
-        keys = [key for key in self._backend.keys() if not key.endswith(APPLICATION_ENTRY)]  # noqa: SIM118
-        for key, deadline in deadlines(self._backend, keys):
+        for key, deadline in deadlines(self._backend, self._backend.keys()):
             if deadline and deadline > began:
                 self._schedule(key, deadline)
             elif deadline:
@@ -212,6 +222,11 @@ class Expiry:
 
     def _reclaim(self, key: str) -> bool:
         """Remove the record if it has expired, and return whether it did."""
+        application, own_key = split_application_entry(key)
+        if self.whole is None and is_application_name(
+            application
+        ):  # only its pool knows what a manifest keeps
+            return self._pool.application(application).expiry._reclaim(own_key)
         if split_reference(key)[1].startswith(COPY):
             return False
         record = self._backend.read([key])[0]

@@ -260,7 +260,7 @@ def require_found(references: Sequence[str], records: Sequence[object], nickname
         nickname = nickname or ALPHA
         shown = ", ".join(missing[:3]) + (f" and {len(missing) - 3} more" if len(missing) > 3 else "")
         raise EntryNotFound(
-            f"pool {nickname!r} has no entry {shown}; check the id or nickname, or name the pool that it is in",
+            f"pool {nickname!r} has no entry {shown}; check the id or nickname, and the pool",
             missing=tuple(missing[:20]),
             pool=nickname,
         )

@@ -62,13 +62,17 @@ class PerProcess(Generic[Resource]):
                 self._opened = os.getpid(), self._open(is_forked=os.getpid() != self._creator)
             return self._opened[1]
 
+    @property
+    def opened(self) -> Resource | None:
+        """The resource, if this process has opened one."""
+        opened = self._opened
+        return opened[1] if opened is not None and opened[0] == os.getpid() else None
+
     def close(self) -> None:
-        """Close the resource, if this process has opened one."""
         with self._lock:
             self.closed = True
-            opened = self._opened
-        if opened is not None and opened[0] == os.getpid():
-            opened[1].close()
+        if (resource := self.opened) is not None:
+            resource.close()
 
 
 def _after_fork() -> None:

@@ -219,10 +219,20 @@ def _hash(text: str) -> bytes:
 class PoolNodes:
     """Keeps the links to the nodes of a pool. Thread-safe. It closes by itself once `owner` has been freed.
 
-    Raises BadConfig.
+    `known` is a view of the same address, whose nodes are dialed too. With `owns_policy`, the policy is closed once the
+    owner has been freed. Raises BadConfig.
     """
 
-    def __init__(self, address: NodesAddress, secret: Secret | None, policy: Policy, owner: object) -> None:
+    def __init__(
+        self,
+        address: NodesAddress,
+        secret: Secret | None,
+        policy: Policy,
+        owner: object,
+        *,
+        known: View | None = None,
+        owns_policy: bool = False,
+    ) -> None:
         address.require_ports()
         self.address = replace(address, application="")
         self._given_address = address
@@ -231,6 +241,7 @@ class PoolNodes:
         self._secret = secret
         self._policy = policy
         self._owner = weakref.ref(owner)
+        self._owns_policy = owns_policy
         self._creates = False
         self._links = Links(policy, secret)
         self._salt = os.urandom(8).hex()  # clients spread over the nodes
@@ -252,6 +263,10 @@ class PoolNodes:
         self._replicas: RemoteTransport | None = None
         self._client: Client | None = None
         self._led_at = SYSTEM.now()
+        if known is not None and known.info.id:
+            self._info = known.info
+            self._places = {node.place for node in known.nodes}
+            self._named = {node.address: (node.peer.global_id, SYSTEM.now()) for node in known.nodes}
         self._links.communication.events.observers.add(self._survey_soon)
         self._survey_soon()
 
@@ -353,8 +368,10 @@ class PoolNodes:
 
     def _survey(self) -> None:
         self._is_due = False
-        if self._owner() is None or self._policy._closed:
+        if not self._closed and (self._owner() is None or self._policy._closed):
             self.close()
+            if self._owns_policy:  # closing it waits for its links, which the timers' thread must not
+                threading.Thread(target=self._policy.close, name="laila-close", daemon=True).start()
         with self._changed:
             if self._closed:
                 return
@@ -404,7 +421,7 @@ class PoolNodes:
         others = {address for address, (node_id, _) in self._named.items() if node_id not in self._nodes}
         if self._replicas is None:
             if any(node.offer.answer and node.offer.answer.replica for node in self._nodes.values()):
-                others = set()  # the replicas will name their members
+                others &= self._dialed  # the replicas will name their members
         else:
             members = [split_node(member)[0] for member in self._replicas.members]
             addresses = {node_address(member, self.address.name) for member in members if ":" in member}
@@ -555,6 +572,8 @@ class PoolNodes:
             self._replicas = RemoteTransport(sorted(set(listed)), self._policy, self._secret)
             self._client = Client(self._replicas, min(_ROW_TIMEOUT, self._policy.limits.request_timeout))
         self._replicas.follow(store)
+        if not self._replicas.has_leader and not serving[0].is_listed:
+            self._replicas.introduce(node_address(split_node(serving[0].address)[0], replica))
         now = SYSTEM.now()
         if self._replicas.has_leader or len(serving) > 1 or len(self._listed) > 1:
             self._led_at = now

@@ -19,6 +19,7 @@ from laila.pools import MemoryPool, SqlitePool
 from laila.system.authorities import credential
 from laila.system.identity import Identity
 from laila.system.keyring import Role
+from laila.tables.opening import open_pool
 from tests.peering.support import SECRET
 from tests.tables.storages import POSTGRES, SEAWEEDFS, opened_storage, serving
 
@@ -203,3 +204,38 @@ def test_mistakes_are_refused_at_once(arguments: dict[str, object], advice: str)
 def test_a_call_cannot_leave_the_pool_of_the_address(address: str) -> None:
     with connect(address) as cluster, pytest.raises(BadValue, match="leave out pool="):
         cluster.memorize(constant(1), pool="alpha").wait()
+
+
+def test_the_agents_of_one_process_have_different_names(address: str) -> None:
+    with connect(address) as one, connect(address) as other:
+        first = one.agent()
+        assert len({first.agent_id, one.agent().agent_id, other.agent().agent_id}) == 3
+        first.close()
+        assert one.agent().agent_id == first.agent_id
+
+
+@pytest.mark.parametrize("address", [POSTGRES], indirect=True)
+def test_a_server_and_the_nodes_before_it_have_the_same_locks(address: str) -> None:
+    plain = address.partition("?")[0]
+    with (
+        open_pool(plain) as pool,
+        serving(pool) as (nodes, _),
+        connect(nodes) as through_nodes,
+        connect(plain) as direct,
+        through_nodes.lock("job"),
+        pytest.raises(LockTimeout),
+    ):
+        direct.lock("job").acquire(0)
+
+
+@pytest.mark.real
+def test_an_exit_handler_can_still_write(address: str) -> None:
+    program = f"""
+import atexit, laila
+cluster = laila.connect({address!r}, secret={SECRET!r})
+atexit.register(lambda: cluster.memorize(laila.constant(True, nickname="ended")))
+cluster.keys().wait()
+"""
+    subprocess.run([sys.executable, "-c", program], check=True)
+    with connect(address) as cluster:
+        assert cluster.remember("ended").data

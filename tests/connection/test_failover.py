@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -14,7 +15,7 @@ import pytest
 
 import laila
 from laila import Connection, Limits, Policy, constant
-from laila.errors import Closed, DeadlineExceeded, PeerLost
+from laila.errors import Closed, DeadlineExceeded, PeerLost, StorageError
 from laila.pools import SqlitePool
 from tests.peering.support import SECRET
 from tests.support.ports import free_port
@@ -134,14 +135,14 @@ def test_a_writer_that_waits_for_the_link_does_not_block_the_held_calls(
     blocked.wait(60)
     with ThreadPoolExecutor(1) as thread:
         writes = thread.submit(
-            lambda: [connection.memorize(constant(value, nickname="last")) for value in range(3)]
+            lambda: [connection.memorize(constant(0, nickname=name)) for name in "abc"]
         )
         wait_until(lambda: link._driver, "the third write waits for the first")
         release.set()
         node.close(60)
         start_node()
         assert [write.exception for write in writes.result()] == [None] * 3
-    assert connection.remember(nickname="last").data == 2
+    assert connection.remember(nickname="c").data == 0
 
 
 def test_a_wait_gets_the_whole_timeout_in_each_failover(
@@ -190,3 +191,42 @@ def test_an_agent_may_be_created_before_its_nodes(connection: Connection, start_
         running = thread.submit(worker.run, lambda task: {"done": task}, ["a"])
         start_node()
         assert running.result().finished == 1
+
+
+@pytest.mark.parametrize("first", ["forget", "memorize"])
+def test_a_call_that_is_sent_again_keeps_its_place(
+    connection: Connection, start_node: StartNode, monkeypatch: pytest.MonkeyPatch, first: str
+) -> None:
+    def refuse_once(*arguments: object, **options: object) -> None:
+        monkeypatch.undo()
+        raise StorageError("the server is restarting", reason="ECONNREFUSED", executed="no")
+
+    backend = start_node().memory.pool("cluster").backend
+    connection.memorize(constant("old", nickname="k")).wait()
+    monkeypatch.setattr(backend, "read" if first == "forget" else "write", refuse_once)
+    if first == "forget":
+        calls = [connection.forget("k"), connection.memorize(constant("new", nickname="k"))]
+    else:
+        calls = [connection.memorize(constant("new", nickname="k"))]
+    assert connection.remember("k").data == "new"
+    assert [call.exception for call in calls] == [None] * len(calls)
+
+
+def test_a_wait_ends_with_its_own_timeout_while_no_node_answers(address: str) -> None:
+    with (
+        laila.connect(f"laila://{address}/cluster", secret=SECRET, timeout=3600) as connection,
+        pytest.raises(PeerLost, match="within its timeout"),
+    ):
+        connection.wait_for("k", timeout=0.01)
+
+
+def test_a_connection_that_is_dropped_closes_its_links(address: str, start_node: StartNode) -> None:
+    start_node()
+    before = set(threading.enumerate())
+    laila.connect(f"laila://{address}/cluster", secret=SECRET).keys().wait()
+
+    def is_closed() -> bool:
+        gc.collect()
+        return not any(thread.name.startswith("laila-io") for thread in set(threading.enumerate()) - before)
+
+    wait_until(is_closed, "its thread to end")

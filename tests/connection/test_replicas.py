@@ -2,18 +2,22 @@
 
 from __future__ import annotations
 
+import multiprocessing
 import signal
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from functools import partial
 
 import pytest
 
 import laila
 from laila import Connection, constant
 from laila.errors import BadConfig, HistoryCompacted
+from laila.system.identity import Identity
 from tests.node.replicated_nodes import (
     Balancer,
     address_of,
+    configure,
     connect,
     hide,
     leader_first,
@@ -43,6 +47,28 @@ def test_one_node_is_enough_to_go_on_without_it(nodes: Nodes, cluster: list[Runn
         leader.kill()
         assert shop.update("count", lambda count: count + 1, default=0).data == 2
         hold.check()
+
+
+def test_a_forked_child_knows_the_nodes_that_its_parent_knew(nodes: Nodes, cluster: list[Running]) -> None:
+    with connect(nodes, cluster[0].address) as connection:
+        await_members(connection, 3)
+        assert cluster[0].stop() == 0
+        write = partial(connection.update, "count", abs, default=-1)
+        child = multiprocessing.get_context("fork").Process(target=write)
+        child.start()
+        child.join(120)
+        assert connection.remember("count").data == 1
+
+
+def test_a_rule_for_the_pool_is_enough_to_fail_over(nodes: Nodes) -> None:
+    cluster = configure(nodes)
+    members = [Identity.load_or_create(node.state).node_id for node in cluster]
+    rules = ["deny * *", "allow * read,write alpha", *(f"allow {member} read,write *" for member in members)]
+    with connect(nodes, start(cluster, "--access", ";".join(rules))[0].address) as connection:
+        await_members(connection, 3)
+        assert connection._nodes().view.replicas is None
+        assert cluster[0].stop() == 0
+        assert connection.update("count", abs, default=-1).data == 1
 
 
 def test_it_follows_a_restore_onto_new_nodes(nodes: Nodes, cluster: list[Running]) -> None:
