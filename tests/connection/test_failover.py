@@ -134,9 +134,7 @@ def test_a_writer_that_waits_for_the_link_does_not_block_the_held_calls(
     node.communication.reactor.call_soon(lambda: (blocked.set(), release.wait(60)))
     blocked.wait(60)
     with ThreadPoolExecutor(1) as thread:
-        writes = thread.submit(
-            lambda: [connection.memorize(constant(0, nickname=name)) for name in "abc"]
-        )
+        writes = thread.submit(lambda: [connection.memorize(constant(0, nickname=name)) for name in "abc"])
         wait_until(lambda: link._driver, "the third write waits for the first")
         release.set()
         node.close(60)

@@ -40,7 +40,6 @@ def test_the_project_is_tested_broken_and_deployed(tmp_path: Path) -> None:
         assert credential == (tmp_path / "project/laila-cluster/write-credential.txt").read_text().strip()
         shell.run("cd project; kubectl delete --kustomize .")
 
-        shell.run(
-            """cd project; sed -i 's/^cluster = .*/&; cluster.forget("last-ticket").wait()/' tickets.py"""
-        )
+        reset = 'cluster.forget("last-ticket", missing_ok=True).wait()'
+        shell.run(f"cd project; sed -i 's/^cluster = .*/&; {reset}/' tickets.py")
         assert "was sold twice" in shell.run("cd project; pytest >&2", fails=True)

@@ -255,7 +255,7 @@ class TestPassingThrough:
     [
         ("job -- true", 2, "LAILA_LOCKS"),
         ("job --locks nowhere://x -- true", 2, "no lock service for the scheme"),
-        ("job --locks redis://localhost --grace 6 -- true", 2, "ttl=30"),
+        ("job --locks redis://localhost --grace 6 -- true", 2, "a ttl of 30 s"),
         ("job --timeout -1 -- true", 2, "out of range"),
         ("job true", 2, "laila lock job -- true"),
         ("job --show -- true", 2, "takes no command"),

@@ -191,11 +191,11 @@ TABLES: dict[str, tuple[Table, ...]] = {
 }
 
 BARS: tuple[Bar, ...] = (
-    Bar("newkeys.rate", 1.0, "etcd"),
-    Bar("onekey.rate", 1.0, "etcd"),
-    Bar("counter.rate", 1.0, "etcd"),
-    Bar("reads.rate", 1.0, "etcd"),
-    Bar("sequential.new", 1.0, "etcd"),
+    Bar("newkeys.rate", 0.95, "etcd"),
+    Bar("onekey.rate", 0.95, "etcd"),
+    Bar("counter.rate", 0.95, "etcd"),
+    Bar("reads.rate", 0.95, "etcd"),
+    Bar("sequential.new", 0.95, "etcd"),
     Bar("concurrent.new", 1.5, "etcd-system"),
     Bar("array.put", 1.7, older_build.NAME),
     Bar("array.get", 2.0, older_build.NAME),

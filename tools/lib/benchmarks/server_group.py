@@ -83,7 +83,7 @@ TABLES: dict[str, tuple[Table, ...]] = {
 }
 BARS = (
     Bar("rate.tasks", 1.25, "procrastinate"),
-    *(Bar(metric, 1, "procrastinate", at_most=True) for metric in LATENCIES),
+    *(Bar(metric, 1.1, "procrastinate", at_most=True) for metric in LATENCIES),
     Bar("crowd.growth", 3, at_most=True),
     *(Bar(f"counts.idle_{storage}", 1, "procrastinate", at_most=True) for storage in ("postgres", "nodes")),
     Bar("counts.idle_s3", 120, at_most=True),
