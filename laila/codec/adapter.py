@@ -101,6 +101,9 @@ _GATHER = (
     "store {}the result of torch.distributed.checkpoint.state_dict.get_state_dict(model, optimizer, "
     "options=StateDictOptions(full_state_dict=True)); every rank must make that call, and one stores the result"
 )
+_DROP_ENCODING = (
+    "if it is in the encoding of an xarray Dataset or DataArray, store the drop_encoding() of that"
+)
 _ADVICE = {
     ("torch", "DTensor"): _GATHER.format("its full_tensor(), or "),
     ("torch", "ShardedTensor"): _GATHER.format(""),
@@ -116,6 +119,25 @@ _ADVICE = {
     ("polars", "LazyFrame"): "store its collect()",
     ("xarray", "DataTree"): "store its to_dict()",
     ("pandas", "SparseArray"): "store its to_dense()",
+    ("flax", "TrainState"): "store flax.serialization.to_state_dict(state), and resume with from_state_dict",
+    ("flax", "State"): "store flax.nnx.to_pure_dict(state), and resume with nnx.replace_by_pure_dict",
+    ("flax", "Module"): "store its parameters; for nnx, flax.nnx.to_pure_dict(flax.nnx.state(model))",
+    ("flax", "Optimizer"): "store flax.nnx.to_pure_dict(flax.nnx.state(optimizer))",
+    ("flax", "Variable"): "store its array, variable[...]",
+    ("flax", "FrozenDict"): "store its unfreeze()",
+    ("zarr", "Metadata"): _DROP_ENCODING,
+    ("numcodecs", "Codec"): _DROP_ENCODING,
+    ("xgboost", "Booster"): "store its save_raw(), and read that with xgboost.Booster(model_file=…)",
+    (
+        "xgboost",
+        "XGBModel",
+    ): "store its get_booster().save_raw(), and pass that to load_model() of a new model",
+    ("lightgbm", "Booster"): "store its model_to_string(), and read that with lightgbm.Booster(model_str=…)",
+    (
+        "lightgbm",
+        "LGBMModel",
+    ): "store its booster_.model_to_string(), and read that with lightgbm.Booster(model_str=…)",
+    ("sklearn", "BaseEstimator"): "store skops.io.dumps(model), and read that with skops.io.loads",
     ("numpy", "matrix"): "convert it with numpy.asarray()",
     ("numpy", "memmap"): "convert it with numpy.asarray()",
     ("numpy", "recarray"): "convert it with numpy.asarray()",

@@ -25,6 +25,8 @@ _MAX_DIMENSIONS = 64  # the limit of numpy 2
 _DIMENSIONS_OF_NUMPY_1 = 32
 
 # Byte order, kind, item size in bytes (characters for U); time unit, or mantissa bits of a long double.
+_BFLOAT16 = "bfloat16"
+"""The one dtype of another package, ml_dtypes, in which JAX returns its arrays."""
 _PLAIN = re.compile(
     r"[<>|](?:[biufcSUV][0-9]{1,10}|[mM]8(?:\[[0-9]{0,9}(?:Y|M|W|D|h|m|s|ms|us|ns|ps|fs|as)\])?"
     r"|[qQ]8|[gG][0-9]{1,2}:[0-9]{1,3})"
@@ -66,6 +68,8 @@ def describe_dtype(dtype: Any) -> str | bytes:
     # A view of some fields may have objects in the bytes between them, which its description does not show.
     if dtype.hasobject:
         raise _refuse(dtype, "has no codec")
+    if dtype.type.__module__ == "ml_dtypes" and dtype.name == _BFLOAT16 and dtype.isnative:
+        return _BFLOAT16
     description = _describe(dtype, 0)
     try:
         again = _build(numpy(), description, 0)
@@ -132,6 +136,8 @@ def _no_extension(code: int, data: bytes) -> Any:
 def build_dtype(description: Any) -> Any:
     """Build the dtype from its description. Raises Corrupt when the description is invalid."""
     np = numpy()
+    if description == _BFLOAT16:
+        return np.dtype(_bfloat16())
     try:
         if type(description) is bytes:
             msgpack_head.prove(description, len(description))
@@ -144,6 +150,17 @@ def build_dtype(description: Any) -> Any:
     if dtype.hasobject or dtype.subdtype is not None:
         raise Corrupt("a numpy dtype that no array has")
     return dtype
+
+
+def _bfloat16() -> Any:
+    try:
+        import ml_dtypes
+    except ImportError as error:
+        raise UnsupportedType(
+            "holds a numpy array of bfloat16, which needs another package: pip install ml_dtypes",
+            type_name="ml_dtypes.bfloat16",
+        ) from error
+    return ml_dtypes.bfloat16
 
 
 def _build(np: Any, description: Any, nesting: int) -> Any:

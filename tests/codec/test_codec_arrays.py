@@ -194,11 +194,14 @@ def test_the_codec_does_not_import_numpy() -> None:
     assert done.stdout.strip() == "[]"
 
 
-def test_every_dtype_of_ml_dtypes_is_refused_with_advice() -> None:
+def test_bfloat16_is_kept_and_the_other_dtypes_of_ml_dtypes_are_refused() -> None:
     ml_dtypes = pytest.importorskip("ml_dtypes")
     for kind in (
         one for one in vars(ml_dtypes).values() if type(one) is type and issubclass(one, np.generic)
     ):
         for value in (np.zeros(3, kind), np.zeros(3, kind)[0], np.zeros(3, [("field", kind)])):
+            if value.dtype == ml_dtypes.bfloat16:
+                assert repr(decode(encode(value))) == repr(value)
+                continue
             with pytest.raises(UnsupportedType, match="has no codec"):
                 encode(value)

@@ -371,6 +371,8 @@ def check_jax() -> None:
     for value in values:
         for back in both_ways(value):
             assert (type(back), back.dtype, back.tolist()) == (type(value), value.dtype, value.tolist())
+    rate = decode(encode(jax.numpy.asarray(0.1)))
+    assert (rate == 0.1, (jax.numpy.ones(2, "bfloat16") * rate).dtype.name) == (True, "bfloat16")
     key = jax.random.key(7, impl="rbg")
     assert decode(encode(key)) == key
     entry = laila.constant(np.zeros(1 << 20, "u1"))  # its buffer is aligned as JAX likes it
@@ -379,9 +381,9 @@ def check_jax() -> None:
     back = decode(Encoded(head, (stored.data.toreadonly(),)))
     assert back.unsafe_buffer_pointer() != stored.ctypes.data
     with pytest.raises(UnsupportedType, match="jax_enable_x64"):
-        decode(forged("jax.Array", bytes(8), "float64", [1]))
-    corrupt("need 4 bytes", "jax.Array", bytes(8), "float32", [1])
-    unsupported("no dtype", "jax.Array", bytes(8), "object", [1])
+        decode(forged("jax.Array", bytes(8), "float64", [1], False))
+    corrupt("need 4 bytes", "jax.Array", bytes(8), "float32", [1], False)
+    unsupported("no dtype", "jax.Array", bytes(8), "object", [1], False)
     values[0].delete()
     refused(values[0], "deleted")
 
@@ -390,7 +392,7 @@ def check_jax() -> None:
 def test_jax_arrays_and_a_process_that_has_not_imported_their_package() -> None:
     if os.environ.get("CI") != "true" and importlib.util.find_spec("jax") is None:
         pytest.skip("jax is not installed: run tools/lib/data-packages")
-    head = forged("jax.Array", b"\x80\x3f", "bfloat16", [1]).head
+    head = forged("jax.Array", b"\x80\x3f", "bfloat16", [1], False).head
     program = (
         "import gc; gc.disable()\n"
         "import sys, tests.codec.test_data_types as tests; assert 'jax' not in sys.modules\n"

@@ -26,10 +26,10 @@ def _split(array: Any) -> tuple[Any, ...]:
     block = RawBytes(
         array.size * array.dtype.itemsize, lambda: np.asarray(array).ravel().view("u1").data, None, device
     )
-    return block, array.dtype.name, list(array.shape)
+    return block, array.dtype.name, list(array.shape), bool(array.weak_type)
 
 
-def _join(data: memoryview, name: str, shape: list[Any]) -> Any:
+def _join(data: memoryview, name: str, shape: list[Any], is_weak: bool) -> Any:
     if name not in _DTYPES:
         raise ValueError(f"it has no dtype {name[:50]!r}")
     dtype = _DTYPES[name]
@@ -42,7 +42,20 @@ def _join(data: memoryview, name: str, shape: list[Any]) -> Any:
             type_name="jax.Array",
         )
     # JAX may use the memory itself, and DLPack then lets other packages write to it.
-    return jax.device_put(np.frombuffer(arrays.aligned(data, write=True), dtype).reshape(shape))
+    array = jax.device_put(np.frombuffer(arrays.aligned(data, write=True), dtype).reshape(shape))
+    return _weakened(array) if is_weak else array
+
+
+def _weakened(array: Any) -> Any:
+    """Return the array with a weak type, so that it takes the dtype of its operands. Only a Python scalar gives one."""
+    like = jax.numpy.broadcast_to(jax.numpy.asarray(array.dtype.type(0).item()), array.shape)
+    if like.dtype != array.dtype:
+        raise UnsupportedType(
+            f"holds a weakly typed JAX array of {array.dtype}, but weak types have {like.dtype} here: set "
+            "jax_enable_x64 as the writer did",
+            type_name="jax.Array",
+        )
+    return like.at[...].set(array)
 
 
 def _split_key(key: Any) -> tuple[Any, ...]:
@@ -58,6 +71,8 @@ def _join_key(data: Any, generator: str) -> Any:
 
 ADAPTERS = (
     # JAX does not export these two classes.
-    Adapter("jax.Array", lambda kind: kind.__name__ == "ArrayImpl", _split, _join, (RawBytes, str, list)),
+    Adapter(
+        "jax.Array", lambda kind: kind.__name__ == "ArrayImpl", _split, _join, (RawBytes, str, list, bool)
+    ),
     Adapter("jax.key", lambda kind: kind.__name__ == "PRNGKeyArray", _split_key, _join_key, (jax.Array, str)),
 )
