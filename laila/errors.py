@@ -43,11 +43,12 @@ LailaError
 │   ├── QuorumLost                          no majority answered; says why, and whether a write may have run
 │   ├── MixedReplicas                       a replica of another store, or a copy of a replica
 │   ├── NotLeader                           the member does not lead; clients then ask the one that does
-│   ├── HistoryCompacted                    a watch fell behind the changes that are kept
+│   ├── HistoryCompacted                    a watch fell behind the changes that are kept, or the store went back
 │   └── MembershipBusy                      another membership change won, or is in progress
 ├── ConditionFailed                     a conditional write stored nothing: another write came first
 │   └── AlreadyPublished (also FileExistsError)  the same for an artifact or a result
 ├── OutcomeUnknown                      a lost answer hides whether a write took effect
+├── TaskFailed                          a task was given up after too many failed attempts
 ├── DeadlineExceeded (also TimeoutError)
 ├── Busy                                a queue is full; try again later
 ├── Closed                              this policy, peer or connection was closed
@@ -399,7 +400,7 @@ class NotLeader(ReplicaError):
 
 
 class HistoryCompacted(ReplicaError):
-    """A watch fell so far behind that the store no longer has the changes that it missed."""
+    """A watch cannot go on: the changes that it missed are gone, or a recovery may have undone those it has seen."""
 
 
 class MembershipBusy(ReplicaError):
@@ -414,6 +415,10 @@ class ConditionFailed(LailaError):
 
 class AlreadyPublished(ConditionFailed, FileExistsError):
     """An artifact or a result was not stored, because another write came first. Load that one, and add to it."""
+
+
+class TaskFailed(LailaError):
+    """A task was given up after too many failed attempts. It gets no result until it is removed and run again."""
 
 
 class OutcomeUnknown(LailaError):

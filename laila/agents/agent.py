@@ -26,9 +26,9 @@ from laila.agents.directory import AgentDirectory
 from laila.agents.leases import Holdings
 from laila.agents.liveness import Heartbeat, HeartbeatThread
 from laila.agents.on_volume import VolumeStorage
+from laila.agents.prepared_release import PreparedRelease, storage_opener
 from laila.agents.records import (
     ACTIVE,
-    MAX_ERROR,
     MAX_METADATA,
     MAX_RESULT,
     Claim,
@@ -37,11 +37,12 @@ from laila.agents.records import (
     Result,
     as_json,
     check_capabilities,
+    failure_text,
     iso,
 )
 from laila.agents.tasks import MAX_RETRY_DELAY, Moment, Status, TaskState
 from laila.agents.wakeups import Watch
-from laila.agents.worker import AgentParts, RunSummary, Work, Worker
+from laila.agents.worker import AgentParts, RunSummary, Terminated, Work, Worker
 from laila.artifacts import Signer, TrustSet, default_identity
 from laila.artifacts.signing import agent_id_of
 from laila.errors import (
@@ -77,7 +78,7 @@ DEFAULT_RESULT_AGE = 86_400.0
 _MAX_AGE = 100 * 365 * 86_400.0
 _CLAIM_HEARTBEATS_PER_EXPIRY = 100
 """The most heartbeats per expiry that `claim_task` sends."""
-_INTERRUPTIONS = (KeyboardInterrupt, GeneratorExit)
+_INTERRUPTIONS = (KeyboardInterrupt, GeneratorExit, Terminated)
 """The exceptions that say nothing about a task."""
 _Method = TypeVar("_Method", bound=Callable[..., Any])
 
@@ -209,6 +210,7 @@ class DistributedAgent(AgentDirectory):
         self._heartbeat_thread: HeartbeatThread | None = None
         self._heartbeats_since = -math.inf
         self._holdings = Holdings(self._storage, self.expiry)
+        self._open_in_keeper = storage_opener(self._storage, shared_path, secret, locks)
         self._releases = Watch(self._leases.next_release, clock)
         self._workers: set[Worker] = set()
 
@@ -372,6 +374,7 @@ class DistributedAgent(AgentDirectory):
 
         `close` makes it return, also from another thread or a signal handler. In the main thread of a program without a
         handler of its own, SIGTERM interrupts the function, frees the task, and raises SystemExit with the status 143.
+        The task is freed even while the function is in native code.
 
         Example:
             >>> import tempfile
@@ -384,7 +387,8 @@ class DistributedAgent(AgentDirectory):
 
         Args:
             function: Takes the name of a task, and returns its result: a JSON-serializable mapping, or None for an
-                empty one. If it raises an exception, that is logged, and the attempt counts towards `max_attempts`.
+                empty one. Whatever it raises is logged, and the attempt counts towards `max_attempts`. Only SystemExit
+                and KeyboardInterrupt end the run.
             tasks: The names. An iterator may block, and need not end. It is read in another thread, at most 2,000
                 unfinished names ahead. An invalid name from an iterator is logged, and counts as a failed task.
             retry_delay: Seconds before the first retry of a task whose function has raised an exception. The delay
@@ -554,7 +558,7 @@ class DistributedAgent(AgentDirectory):
     def _release(self, task_id: str, error: BaseException | str | None, retry_delay: float = 0.0) -> None:
         with self._holdings.changing(task_id):
             if task_id in self._holdings.tasks:
-                failure = Failure() if error is None else Failure(_error_text(error), retry_delay)
+                failure = Failure() if error is None else Failure(failure_text(error), retry_delay)
                 self._holdings.abandoned.setdefault(task_id, failure)
             try:
                 self._storage.require()
@@ -607,6 +611,9 @@ class DistributedAgent(AgentDirectory):
             self.start_heartbeat(thread.interval)  # a forked child has no threads
         claim = Claim(self.agent_id, instance, uuid.uuid4().hex, os.getpid(), self.expiry, self.max_attempts)
         claim = self._holdings.take_lease(claim, self._beat.at)
+        if self._open_in_keeper is not None:
+            record = self._tasks.signed_release(claim)
+            self._holdings.keeper.release = PreparedRelease(self._open_in_keeper, claim.lease, record)
         self._holdings.report_renewal(began)
         return claim
 
@@ -844,13 +851,6 @@ class DistributedAgent(AgentDirectory):
                 self._holdings.renew(self._beat.at)
                 self._holdings.report_renewal(began)
                 self._storage.beats.write(self.agent_id, self._beat)
-
-
-def _error_text(error: BaseException | str) -> str:
-    try:
-        return repr(error)[:MAX_ERROR]
-    except Exception:  # the task must be released even so
-        return type(error).__name__
 
 
 def _check_seconds(name: str, value: float, minimum: float, maximum: float) -> float:

@@ -23,6 +23,7 @@ from laila.errors import (
     ArtifactError,
     BadValue,
     DeadlineExceeded,
+    TaskFailed,
 )
 from laila.locks.callers import in_thread
 from laila.system.clock import SYSTEM, Clock
@@ -195,8 +196,9 @@ class AgentDirectory(Closable):
 
         Returns:
             A dict for each task. `task_id` is its name, and `status` is "open", "running", "finished", "failed" or
-            "untrusted" (finished under another secret). `agent_id` and `pid` name the holder of a running task.
-            `failures` says why each failed attempt at an unfinished task ended.
+            "untrusted" (finished under another secret). `agent_id` and `pid` name the holder of a running task, and
+            `age` is the seconds since its last heartbeat before the claim. `failures` says why each failed attempt at
+            an unfinished task ended.
 
         Raises:
             StorageError: The directory cannot be read.
@@ -223,8 +225,9 @@ class AgentDirectory(Closable):
             timeout: Seconds to wait. Defaults to `self.timeout`.
 
         Raises:
-            DeadlineExceeded: No result appeared in time, or the task has been given up. The errors of `get_result`
-                are raised too; if the task can run again, only when the time is up.
+            TaskFailed: The task has been given up.
+            DeadlineExceeded: No result appeared in time. The errors of `get_result` are raised too; if the task can
+                run again, only when the time is up.
         """
         pauses = self._pauses(timeout)
         result = self._poll_result(task_id)
@@ -261,7 +264,7 @@ class AgentDirectory(Closable):
     def _next_change(self, task_id: str) -> tuple[Wait, float]:
         """Return the function that waits for a change of a task without a usable result, and for how many seconds.
 
-        Raises DeadlineExceeded if the task has been given up, or the error of its result if that is final.
+        Raises TaskFailed if the task has been given up, or the error of its result if that is final.
         """
         wait = self._storage.logs.next_change(task_id)
         state = self._tasks.state(task_id)
@@ -273,7 +276,7 @@ class AgentDirectory(Closable):
             self.get_result(task_id) is None
             and (task := self._tasks.describe(task_id))["status"] == Status.FAILED
         ):
-            raise DeadlineExceeded(
+            raise TaskFailed(
                 f"task {task_id!r} was given up after {task['failures'][-1]}. Fix the cause, "
                 f"{self._how_to_remove_failed()}, and start a worker"
             )

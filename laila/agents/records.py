@@ -10,9 +10,11 @@ import functools
 import json
 import math
 import re
+import traceback
 from collections.abc import Iterable, Mapping
 from dataclasses import asdict, dataclass, field
 from datetime import UTC, datetime
+from pathlib import Path
 from typing import Any, NamedTuple
 
 from laila.artifacts.canonical import check_keys, json_bytes
@@ -33,6 +35,7 @@ MAX_METADATA = 64 << 10
 MAX_RESULT = 16 << 20
 MAX_ERROR = 1000
 """Characters of a failed attempt's error that are kept."""
+_MAX_CAUSES = 3
 REMOVED = 0
 """The sequence number in the marker of an agent that was removed."""
 _ID = re.compile("[0-9a-f]{32}")
@@ -141,6 +144,35 @@ class Failure(NamedTuple):
 
     error: str = ""
     retry_delay: float = 0.0
+
+
+def failure_text(error: BaseException | str) -> str:
+    """Return the end of an error's traceback in one line, as in `KeyError: 'size' (jobs.py:12, in resize)`.
+
+    Its causes follow, and so does the first error of a group.
+    """
+    if isinstance(error, str):
+        return error[:MAX_ERROR] or "an error without a message"
+    parts: list[str] = []
+    cause: BaseException | None = error
+    while cause is not None and len(parts) < _MAX_CAUSES:
+        parts.append(_last_lines(cause))
+        if isinstance(cause, BaseExceptionGroup):
+            cause = cause.exceptions[0]
+        else:
+            cause = cause.__cause__ or (None if cause.__suppress_context__ else cause.__context__)
+    return "; caused by ".join(parts)[:MAX_ERROR]
+
+
+def _last_lines(error: BaseException) -> str:
+    try:
+        message = " ".join(str(error)[: MAX_ERROR // _MAX_CAUSES].split())
+    except Exception:  # the task must be released even so
+        message = ""
+    text = f"{type(error).__name__}: {message}".removesuffix(": ")
+    for frame, line in list(traceback.walk_tb(error.__traceback__))[-1:]:
+        text += f" ({Path(frame.f_code.co_filename).name}:{line}, in {frame.f_code.co_name})"
+    return text
 
 
 def ends_other_claim(record: Claim | Result, lease: str) -> bool:

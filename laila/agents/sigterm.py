@@ -2,11 +2,16 @@
 
 A child would run a handler in Python only between two instructions, and Python drops the signals that arrive right
 after a fork. So the processes of a `multiprocessing.Pool` could survive its `terminate`, which then waits for ever.
+
+For the same reason, the handler waits for the end of a native call. But `faulthandler` writes a traceback from within
+the signal handler itself, so `forward_sigterm` can tell another process at once. The wakeup file descriptor could do
+that too, but event loops need it.
 """
 
 from __future__ import annotations
 
 import contextlib
+import faulthandler
 import os
 import signal
 import threading
@@ -14,12 +19,23 @@ from collections.abc import Callable, Iterator
 
 
 class _Handler:
-    def __init__(self, action: Callable[[], None]) -> None:
+    def __init__(self, action: Callable[[], float | None]) -> None:
         self._action = action
+        self._timer: threading.Timer | None = None
 
     def __call__(self, *_: object) -> None:
         signal.signal(signal.SIGTERM, signal.SIG_DFL)  # a second signal ends the process at once
-        self._action()
+        if (seconds := self._action()) is not None:
+            signal.signal(signal.SIGTERM, self)
+            self._timer = threading.Timer(
+                seconds, signal.pthread_kill, (threading.get_ident(), signal.SIGTERM)
+            )
+            self._timer.start()
+
+    def cancel_repeat(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer.join()
 
 
 class _Fork(threading.local):
@@ -27,20 +43,51 @@ class _Fork(threading.local):
 
 
 _fork = _Fork()
+_is_forwarding = False
 
 
 @contextlib.contextmanager
-def on_sigterm(action: Callable[[], None]) -> Iterator[None]:
-    """Call `action` at the first SIGTERM, unless the program has a handler of its own, or this is another thread."""
-    is_main_thread = threading.current_thread() is threading.main_thread()
-    if is_main_thread and signal.getsignal(signal.SIGTERM) == signal.SIG_DFL:
-        signal.signal(signal.SIGTERM, _Handler(action))
+def on_sigterm(action: Callable[[], float | None]) -> Iterator[None]:
+    """Call `action` at the first SIGTERM, unless the program has a handler of its own, or this is another thread.
+
+    If it returns a number, it is called again after that many seconds, unless the block has ended.
+    """
+    if _is_main_thread() and signal.getsignal(signal.SIGTERM) == signal.SIG_DFL:
+        handler = _Handler(action)
+        signal.signal(signal.SIGTERM, handler)
         try:
             yield
         finally:
-            _remove_handler()
+            try:
+                handler.cancel_repeat()
+            finally:
+                _remove_handler()
     else:
         yield
+
+
+def forward_sigterm(descriptor: int) -> bool:
+    """Have SIGTERM write text to a descriptor until `stop_forwarding`. Return False if it is not laila's to handle."""
+    global _is_forwarding
+    if not (_is_main_thread() and _has_handler()):
+        return False
+    _is_forwarding = True
+    faulthandler.register(signal.SIGTERM, descriptor, all_threads=False, chain=True)
+    signal.siginterrupt(signal.SIGTERM, True)  # or a blocked system call would be restarted
+    return True
+
+
+def stop_forwarding() -> None:
+    global _is_forwarding
+    if _is_forwarding:
+        _is_forwarding = False
+        faulthandler.unregister(signal.SIGTERM)
+        # That has put back the former disposition, which a handler or the function may have changed since.
+        signal.signal(signal.SIGTERM, signal.getsignal(signal.SIGTERM))
+
+
+def _is_main_thread() -> bool:
+    return threading.current_thread() is threading.main_thread()
 
 
 def _has_handler() -> bool:
@@ -64,6 +111,7 @@ def _unblock() -> None:
 
 
 def _reset_in_child() -> None:
+    stop_forwarding()
     _remove_handler()
     _unblock()
 

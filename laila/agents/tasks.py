@@ -259,6 +259,7 @@ class Tasks:
             "status": Status.FINISHED.value,
             "agent_id": None,
             "pid": None,
+            "age": None,
             "failures": [],
         }
         if self.looks_finished(task_id, status_byte):
@@ -269,8 +270,10 @@ class Tasks:
             return entry
         if status is Status.UNTRUSTED:
             task.failures.append(str(task.other_secret_error))
-        holder = {"agent_id": task.holder.agent_id, "pid": task.holder.pid} if task.holder else {}
-        return {**entry, **holder, "status": status.value, "failures": task.failures}
+        if (holder := task.holder) is not None:
+            age = max(0, self._clock.now() - holder.at) / 1000
+            entry |= {"agent_id": holder.agent_id, "pid": holder.pid, "age": age}
+        return {**entry, "status": status.value, "failures": task.failures}
 
     def state(self, task_id: str) -> TaskState:
         """Return the state of a task for a reader, who changes nothing."""
@@ -472,6 +475,20 @@ class Tasks:
                 return True
         return False
 
+    def append_release(self, task_id: str, lease: str, record: bytes) -> bool:
+        """End a claim with the release that its own process has signed. Return whether that lease held the task."""
+        for task in self._readings(task_id):
+            if task.holder is None or task.holder.lease != lease:
+                break
+            if self._logs.append(task_id, task.log, record) is not None:
+                self._logs.sync(task_id)
+                return True
+        return False
+
+    def signed_release(self, claim: Claim) -> bytes:
+        """Return the record for `append_release`."""
+        return self._signatures.sign(CLAIM, _ANY_TASK, replace(claim, released=True).text())
+
     def publish(self, result: Result, leases: Container[str], *, claimed: bool) -> StoredResult:
         """Durably publish a result, unless the agent has published it before. `claimed`: the caller claimed the task.
 
@@ -636,9 +653,8 @@ def _age(task: Task, now: Moment) -> float:
         times.append(task.last_trusted.at)
     ages = [(now.at - at) / 1000 for at in times if 0 < at < now.at + _MAX_CLOCK_LEAD]
     for result in results:
-        with contextlib.suppress(
-            ValueError, OverflowError
-        ):  # a public MAIF program may have written anything
+        # A public MAIF program may have written anything.
+        with contextlib.suppress(ValueError, OverflowError):
             ages.append(now.wall - datetime.fromisoformat(result.timestamp).timestamp())
     return max(0.0, min(ages, default=math.inf))
 

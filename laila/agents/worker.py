@@ -40,7 +40,7 @@ from laila.agents.wakeups import NameSource, Watch
 from laila.errors import BadName, BadValue, Closed, LailaError, LockLost, StorageError
 from laila.system.display.progress import TerminalLine, is_turned_off, on_terminal
 from laila.system.name_rules import check_name
-from laila.system.servers.interrupts import clean_up
+from laila.system.servers.interrupts import PATIENCE, clean_up, note_interrupt
 
 T = TypeVar("T")
 Work = Callable[[str], Mapping[str, Any] | None]
@@ -96,7 +96,9 @@ class AgentParts:
     release: Callable[[str, BaseException | None, float], None]
 
 
-class _Terminated(SystemExit):
+class Terminated(SystemExit):
+    """SIGTERM has ended a run."""
+
     def __init__(self) -> None:
         super().__init__(128 + signal.SIGTERM)
 
@@ -161,7 +163,7 @@ class Worker:
                     pass
                 self._withdraw_horizon()
             if self._is_terminated:
-                raise _Terminated
+                raise Terminated
         except Closed:
             if not agent.is_closed():
                 raise
@@ -372,21 +374,24 @@ class Worker:
             began_at = self._persist(self._agent.storage.clock.now)
             self._draw(f"running {task_id}")
             try:
-                result = self._interruptibly(partial(self._function, task_id))
-            except Exception as error:
+                work = partial(self._interruptibly, partial(self._function, task_id))
+                result = self._agent.holdings.keeper.call_guarded(task_id, work)
+            except BaseException as error:
                 if os.getpid() != self._pid:  # a child that the function has forked must not become a worker
                     raise
-                if self._is_terminated:  # the function's own clean-up has replaced the SystemExit
-                    raise _Terminated from error
+                if self._is_terminated:  # the function's own clean-up may have replaced the SystemExit
+                    raise Terminated from error
+                if (ending := _ending_in(error)) is not None:
+                    raise ending from ending.__cause__
                 self._fail(task_id, error)
                 return
             if os.getpid() != self._pid:
                 raise SystemExit
             is_published = self._publish(task_id, {} if result is None else result)
         except BaseException as error:
-            if isinstance(error, KeyboardInterrupt):
+            if isinstance(error, KeyboardInterrupt | Terminated):
                 clean_up(partial(self._release, task_id, None))
-            elif isinstance(error, _Terminated | LailaError):  # not the task's fault either
+            elif isinstance(error, LailaError):  # not the task's fault either
                 self._release(task_id, None)
             else:
                 self._release(task_id, error)
@@ -415,7 +420,7 @@ class Worker:
             else:
                 return True
 
-    def _fail(self, task_id: str, error: Exception) -> None:
+    def _fail(self, task_id: str, error: BaseException) -> None:
         if not self._agent.is_closed():
             self._clear_line()
             log.warning("task %r has failed", task_id, exc_info=error)
@@ -505,7 +510,7 @@ class Worker:
 
     def _check_stop(self) -> None:
         if self._is_terminated:
-            raise _Terminated
+            raise Terminated
         self._agent.require_open()
 
     def _interruptibly(self, call: Callable[[], T]) -> T:
@@ -513,16 +518,20 @@ class Worker:
         try:
             self._is_interruptible = True
             if self._is_terminated:
-                raise _Terminated
+                raise Terminated
             return call()
         finally:
             self._is_interruptible = False
 
-    def _terminate(self) -> None:
-        self._is_terminated = True
+    def _terminate(self) -> float | None:
+        """Handle SIGTERM. Return the seconds after which to be called again, if a write is under way."""
+        is_repeated, self._is_terminated = self._is_terminated, True
         self.wake()
-        if self._is_interruptible:  # a claim or a result is written first, so that no work is lost
-            raise _Terminated
+        if self._is_interruptible or is_repeated:
+            note_interrupt()
+            raise Terminated
+        # A claim or a result is written first, so that no work is lost. But a server may be down.
+        return PATIENCE if self._agent.storage.is_remote else None
 
     # -- reporting ---------------------------------------------------------------------------------------
 
@@ -543,3 +552,10 @@ class Worker:
         if self._line is not None:
             self._line.clear()
             self._drawn_at = 0.0
+
+
+def _ending_in(error: BaseException) -> BaseException | None:
+    """Return the SystemExit or KeyboardInterrupt that an error is, or that it has as a group of asyncio or trio."""
+    if isinstance(error, BaseExceptionGroup):
+        return next(filter(None, map(_ending_in, error.exceptions)), None)
+    return error if isinstance(error, SystemExit | KeyboardInterrupt) else None

@@ -36,12 +36,9 @@ from laila.errors import (
 )
 from laila.pools.backend import Backend, Tagged
 from laila.pools.ids import (
-    APPLICATION_ENTRY,
-    EXPIRY,
-    LOCK,
     MEMBERS,
-    TABLE_ROW,
     application_entry,
+    is_entry,
     split_application_entry,
 )
 from laila.pools.table import with_tags
@@ -49,14 +46,7 @@ from laila.system.name_rules import check_name, is_application_name
 
 MAX_PASSES = 5
 """How often a pool without snapshots is searched for entries that have changed during the backup."""
-NO_ENTRIES = (TABLE_ROW, EXPIRY, LOCK)
-"""The endings of the keys that a backup leaves out of the entries."""
 _PAGE = 1000
-
-
-def is_entry(key: str) -> bool:
-    """Return whether a pool's record belongs to the entries in a backup."""
-    return not key.removesuffix(APPLICATION_ENTRY).endswith(NO_ENTRIES)
 
 
 class Dump:

@@ -3,13 +3,16 @@
 An artifact that the store does not have gets the very bytes of the backup, with their version number and signatures.
 One that it has is never rolled back: to overwrite it, the backup's content becomes its next version.
 
+Nor is a variable: if the target has later versions, the backup's value is stored once more, after them.
+
 A finished task conflicts only with another result. An unfinished one never replaces what the target knows about it.
 """
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Literal
 
 import msgspec
@@ -30,18 +33,22 @@ from laila.backup.archive import (
     no_progress,
 )
 from laila.backup.batches import batches
-from laila.backup.dump import is_entry
 from laila.backup.site import Site
 from laila.backup.task_records import IntactRecord, TaskRecords
 from laila.codec import Encoded
 from laila.errors import ArtifactError, Busy, ConditionFailed, UntrustedSigner
+from laila.pools import manifest_index
 from laila.pools.base import Pool
+from laila.pools.entries import header_of, with_evolution
 from laila.pools.ids import (
     APPLICATION_ENTRY,
+    EVOLUTION,
     INDEX,
     NAMED_ID,
     NAMED_VERSION,
     application_entry,
+    is_entry,
+    selects,
     split_application_entry,
     split_reference,
 )
@@ -62,7 +69,8 @@ class RestoreReport:
     Attributes:
         unchanged: The target had the backup's version already.
         kept: It had another version, and still has.
-        skipped: Entries, if the target is a directory, or is reached through nodes.
+        skipped: Entries, if the target cannot take them, or they were not asked for.
+        unfit: The artifacts and tasks that the target cannot hold under their names, each with the reason.
     """
 
     restored: int = 0
@@ -70,6 +78,7 @@ class RestoreReport:
     kept: int = 0
     overwritten: int = 0
     skipped: int = 0
+    unfit: dict[str, str] = field(default_factory=dict)
 
 
 def restore_backup(
@@ -78,6 +87,8 @@ def restore_backup(
     trust: TrustSet,
     on_conflict: OnConflict = "fail",
     progress: OnProgress = no_progress,
+    *,
+    entries: bool = True,
 ) -> RestoreReport:
     """Write a backup into a site whose programs have this `trust`. After an error of its storage, repeat the call.
 
@@ -91,20 +102,21 @@ def restore_backup(
     parts = [whole]
     for application in filter(None, backup.artifact_digests):
         parts.append(_Restore(site.application(application), backup, application, trust, tally))
-    if site.pool is not None:
-        whole.compare_entries(site.pool)
+    pool = site.pool if entries else None
+    if pool is not None:
+        whole.compare_entries(pool)
     for part in parts:
         part.compare_artifacts()
         part.compare_tasks()
     if on_conflict == "fail":
-        _require_no_conflict(sorted(name for part in parts for name in part.conflicts()))
+        _require_no_conflict(sorted({name for part in parts for name in part.conflicts()}))
     for part in parts:
         part.certify_writers()
     site.skip_revisions(backup.summary.revision)
     for part in parts:
         part.write_artifacts()
-    if site.pool is not None:
-        whole.write_entries(site.pool)
+    if pool is not None:
+        whole.write_entries(pool)
     else:
         tally.report.skipped = backup.summary.entries
     for part in parts:
@@ -159,7 +171,11 @@ class _Restore:
         self._site = site
         self._backup = backup
         self._application = application
-        self._digests = backup.artifact_digests[application]
+        saved = backup.artifact_digests[application]
+        self._unfit = site.unfit_names(saved, (task_id for task_id, _ in backup.rows(TASK, application)))
+        for name, reason in (self._unfit.artifacts | self._unfit.tasks).items():
+            tally.report.unfit[backup_name(application, name)] = reason
+        self._digests = {name: digest for name, digest in saved.items() if name not in self._unfit.artifacts}
         self._trust = trust
         self._tally = tally
         self._on_conflict = tally.on_conflict
@@ -169,6 +185,8 @@ class _Restore:
         self._entries: dict[str, bool] = {}
         self._artifacts: dict[str, bool] = {}
         self._tasks: dict[str, bool] = {}
+        self._nicknames: dict[tuple[str, str], str] = {}
+        """Those of the entries that differ, by `_owner_of`."""
         self._unusable: set[str] = set()
         """The artifacts to overwrite that are damaged or untrusted, so that no version can follow them."""
 
@@ -179,6 +197,12 @@ class _Restore:
             ):
                 if stored is not None:
                     self._entries[key] = same(stored, record)
+                if stored is not None and self._may_name_a_conflict(key) and (name := header_of(record)[1]):
+                    self._nicknames[_owner_of(key)] = name
+
+    def _may_name_a_conflict(self, key: str) -> bool:
+        """Return whether a record differs, or is a version: of a manifest's variable, only the index may differ."""
+        return not self._entries[key] or selects(split_application_entry(key)[1], EVOLUTION)
 
     def compare_artifacts(self) -> None:
         for name in self._digests.keys() & self._site.names():
@@ -213,10 +237,15 @@ class _Restore:
 
     def conflicts(self) -> Iterator[str]:
         """Yield the names of which the target has another version."""
-        for compared in (self._artifacts, self._tasks, self._entries):
+        for compared in (self._artifacts, self._tasks):
             for name, equal in compared.items():
                 if not equal:
                     yield backup_name(self._application, name)
+        for application, entry_id in self._differing_entries():
+            yield backup_name(application, self._nicknames.get((application, entry_id), entry_id))
+
+    def _differing_entries(self) -> set[tuple[str, str]]:
+        return {_owner_of(key) for key, equal in self._entries.items() if not equal}
 
     def certify_writers(self) -> None:
         _certify_writers(self._site, self._backup.summary.writers, self._trust)
@@ -235,7 +264,7 @@ class _Restore:
         for versions in batches((item, len(item[1])) for item in self._backup.artifacts(self._application)):
             new = []
             for name, file in versions:
-                if self._tally.takes(self._artifacts.get(name), len(file)):
+                if name in self._digests and self._tally.takes(self._artifacts.get(name), len(file)):
                     artifact = rows.verified(name, file, None)
                     if name in self._artifacts and name not in self._unusable:
                         self._site.replace(name, artifact.copy())
@@ -251,10 +280,28 @@ class _Restore:
             if not any(self._write_task(task_id, saved) for _ in range(_MAX_ATTEMPTS)):
                 raise Busy(f"agents keep changing task {task_id!r}; stop them, and run the restore again")
 
-    def write_entries(self, pool: Pool) -> None:
+    def write_entries(self, whole: Pool) -> None:
+        overwritten: dict[tuple[str, str], list[str]] = {}
+        if self._on_conflict == "overwrite":
+            overwritten = {owner: [] for owner in self._differing_entries()}
+        ids: dict[str, list[str]] = {}
+        for application, entry_id in overwritten:
+            ids.setdefault(application, []).append(entry_id)
+        with contextlib.ExitStack() as stack:
+            for application, names in ids.items():
+                stack.enter_context(manifest_index.replacing(_part_of(whole, application), names))
+            self._write_records(whole, overwritten)
+        for (application, entry_id), versions in overwritten.items():
+            _make_latest(_part_of(whole, application), entry_id, versions)
+
+    def _write_records(self, pool: Pool, versions: dict[tuple[str, str], list[str]]) -> None:
+        """Write the records of all entries, and add to `versions` those that the backup has of these variables."""
         # Pins come first, so that an expired entry which a manifest keeps is not removed on arrival.
         for pins in (True, False):
             for batch in self._entry_batches(pins=pins):
+                for stored, _ in batch if versions else ():
+                    if selects(key := split_application_entry(stored)[1], EVOLUTION):
+                        versions.get(_owner_of(stored), []).append(key)
                 items = [
                     (key, record)
                     for key, record in batch
@@ -269,7 +316,7 @@ class _Restore:
         def compared(key: str) -> bool | None:
             return self._entries.get(application_entry(application, key))
 
-        pool = whole.application(application) if application else whole
+        pool = _part_of(whole, application)
         # Keeping or replacing an index would hide the other side's versions, so both are merged.
         pool.index.include([key for key, _ in items if compared(split_reference(key)[0] + INDEX) is False])
         pool.put_many([item for item in items if compared(item[0]) is None], replace=False)
@@ -283,7 +330,8 @@ class _Restore:
 
     def _saved_tasks(self) -> Iterator[tuple[str, TaskRecords]]:
         for task_id, data in self._backup.rows(TASK, self._application):
-            yield task_id, TaskRecords.parse(task_id, msgspec.msgpack.decode(data), self._signatures)
+            if task_id not in self._unfit.tasks:
+                yield task_id, TaskRecords.parse(task_id, msgspec.msgpack.decode(data), self._signatures)
 
     def _stored_task(self, task_id: str) -> tuple[list[Record], TaskRecords]:
         log = list(self._site.logs.read(task_id))
@@ -326,13 +374,51 @@ class _Restore:
         return batches((item, item[1].nbytes) for item in self._backup.entries(wanted))
 
 
+def _owner_of(stored: str) -> tuple[str, str]:
+    """Return the application and the id of the entry to which a record belongs, such as one of its versions."""
+    application, key = split_application_entry(stored)
+    if application and not is_application_name(application):
+        return "", stored
+    return application, split_reference(key)[0]
+
+
+def _part_of(whole: Pool, application: str) -> Pool:
+    return whole.application(application) if application else whole
+
+
+def _make_latest(pool: Pool, entry_id: str, restored: list[str]) -> None:
+    """Make an overwritten entry the highest version of its history, and the `restored` versions the most recent."""
+    if (highest := pool.index.latest(entry_id)) is None:
+        return
+    if not restored:  # it had no history at the time of the backup
+        pool.index.prune(entry_id)
+        return
+    head, version = pool.backend.read([entry_id, max(restored, key=_evolution_of)])
+    record = version if head is None else head  # a manifest stores only the version
+    if record is None:
+        return
+    with pool.index.storing(dict.fromkeys(restored, record)):
+        pass
+    if highest not in restored:
+        evolution = _evolution_of(highest) + 1
+        keys = [f"{entry_id}{EVOLUTION}{evolution}"]
+        if head is not None:
+            keys.append(entry_id)
+        manifest_index.store(pool, keys, [with_evolution(record, evolution)] * len(keys))
+
+
+def _evolution_of(key: str) -> int:
+    return int(key.rpartition("=")[2])
+
+
 def _by_application(items: list[tuple[str, Encoded]]) -> dict[str, list[tuple[str, Encoded]]]:
     """Group entries by their application, each with the key that it has there."""
     groups: dict[str, list[tuple[str, Encoded]]] = {}
     for stored, record in items:
         application, key = split_application_entry(stored)
         if not is_application_name(application):  # no address leads to such a record
-            application, key = "", stored
+            application = ""
+            key = stored
         groups.setdefault(application, []).append((key, record))
     return groups
 

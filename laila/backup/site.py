@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
+from typing import NamedTuple
 
 from laila.agents.task_logs import TaskLogs
 from laila.artifacts import Artifact
@@ -11,6 +12,13 @@ from laila.backup.dump import Dump
 from laila.pools.base import Pool
 from laila.stores.keys import StoreKeys
 from laila.stores.rows import VersionSummary
+
+
+class UnfitNames(NamedTuple):
+    """The names that a site cannot hold, each with the reason."""
+
+    artifacts: dict[str, str]
+    tasks: dict[str, str]
 
 
 class Site(ABC):
@@ -40,6 +48,14 @@ class Site(ABC):
     @abstractmethod
     def application(self, name: str) -> Site:
         """Return the site of one application in this one. Raises BadConfig if this is an application's site."""
+
+    def without_entries(self) -> Site:
+        """Return a site that exports only the artifacts and tasks of this one."""
+        return self
+
+    def unfit_names(self, artifacts: Collection[str], tasks: Iterable[str]) -> UnfitNames:
+        """Return those of a backup's names that cannot be restored here."""
+        return UnfitNames({}, {})
 
     @abstractmethod
     def names(self) -> list[str]:

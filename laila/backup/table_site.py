@@ -10,12 +10,12 @@ from pathlib import Path
 from laila.agents.on_pool import TASKS, PoolStorage, records_in
 from laila.artifacts import Artifact, TrustSet
 from laila.backup.archive import PLAIN_FILES, REMOVAL, backup_name
-from laila.backup.dump import NO_ENTRIES, Dump
+from laila.backup.dump import Dump
 from laila.backup.site import Site
 from laila.errors import BadConfig, Corrupt, LimitExceeded
 from laila.pools.application_table import ApplicationTable, keys_in, split_application
 from laila.pools.base import Pool
-from laila.pools.ids import APPLICATION_ENTRY, split_application_entry
+from laila.pools.ids import APPLICATION_ENTRY, NO_ENTRIES, split_application_entry
 from laila.pools.record_format import bare_prefix
 from laila.pools.table import ARTIFACTS, StoredRow, Table
 from laila.replication.addresses import is_node, joined_address
@@ -35,10 +35,13 @@ from laila.system.files.durable_files import cache_home
 from laila.system.keyring import Keyring
 from laila.system.name_rules import is_application_name
 
+ENTRIES = "the entries"
+"""Their name among those that a backup lacks."""
 _TIMEOUT = 30.0
 _GROUP_BYTES = 256 << 10
 _NO_ENTRIES = tuple(f"{end}{mark}".encode() for end in NO_ENTRIES for mark in ("", APPLICATION_ENTRY))
 _APPLICATION_ENTRY = APPLICATION_ENTRY.encode()
+_NO_ROW = ENTRY
 _REMOVED = "removed"
 _PLAIN = "plain"
 
@@ -46,7 +49,8 @@ _PLAIN = "plain"
 class TableSite(Site):
     """A table, and its `pool` unless nodes serve it.
 
-    `trust` has the signers whose versions may be replaced. Without a pool, `entries_at` tells where its entries are.
+    `trust` has the signers whose versions may be replaced. `entries_at` tells where the entries are, if there are
+    any that this site cannot reach.
     """
 
     def __init__(
@@ -66,7 +70,11 @@ class TableSite(Site):
         self._store = TableStore(table, rows.store_keys(table, None, trust, secret), _TIMEOUT)
 
     def exists(self) -> bool:
-        return self._table.has_store() or (self.pool is not None and self.pool.count() > 0)
+        return (
+            bool(self._entries_at)
+            or self._table.has_store()
+            or (self.pool is not None and self.pool.count() > 0)
+        )
 
     def export(self, dump: Dump) -> None:
         dump.trust.learn(rows.certificates(self._table))
@@ -76,9 +84,14 @@ class TableSite(Site):
         if self.pool is not None:
             dump.add_entries(self.pool.backend)
         elif self._entries_at:
-            dump.summary.notes.append(
-                f"the entries are NOT included; to include them, use --store {self._entries_at}"
+            dump.summary.missing[ENTRIES] = (
+                f"nodes do not export those of this pool; use --store {self._entries_at}, or pass --without-entries"
             )
+        else:
+            dump.summary.notes.append("it has no entries")
+
+    def without_entries(self) -> Site:
+        return TableSite(self._table, None, self._trust, self._secret)
 
     def _export_together(self, dump: Dump, keys: list[str]) -> None:
         remaining = dict.fromkeys(keys)
@@ -177,7 +190,8 @@ class ReplicaSite(TableSite):
 
     def skip_revisions(self, revision: int) -> None:
         # The backup's store may have issued any number of revisions after it.
-        self._client.request(SkipTo(ANY, max(revision_floor(), revision + 1)))
+        has_gone_back = self._client.next_change([_NO_ROW], None)[0] < revision
+        self._client.request(SkipTo(ANY, max(revision_floor(), revision + 1), begins_history=has_gone_back))
 
     def add(self, artifacts: Sequence[tuple[str, Artifact]]) -> None:
         batch = Batch()

@@ -5,7 +5,8 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import os
-from collections.abc import Iterable, Sequence
+import tempfile
+from collections.abc import Collection, Iterable, Sequence
 from functools import partial
 from pathlib import Path
 
@@ -15,7 +16,7 @@ from laila.artifacts import Artifact, TrustSet, create_maif
 from laila.artifacts.signing import agent_id_of, certify
 from laila.backup.archive import PLAIN_FILES, REMOVAL
 from laila.backup.dump import Dump
-from laila.backup.site import Site
+from laila.backup.site import Site, UnfitNames
 from laila.codec import Buffer
 from laila.errors import ArtifactError, BadConfig
 from laila.replication.storage.directory import Directory
@@ -110,8 +111,21 @@ class VolumeSite(Site, Closable):
         self._files.require()  # an unmounted volume would look empty
 
     def names(self) -> list[str]:
-        has_agents = self._files.agents.is_dir() or self._files.results.is_dir()
-        return [name for name in self._store.names() if not (has_agents and name == SUMMARY)]
+        return [name for name in self._store.names() if name != SUMMARY or not self._has_agents()]
+
+    def unfit_names(self, artifacts: Collection[str], tasks: Iterable[str]) -> UnfitNames:
+        tasks = list(tasks)
+        unfit = UnfitNames({}, {})
+        if _ignores_case(self._files.root):
+            unfit = UnfitNames(
+                _case_clashes(self.names(), artifacts), _case_clashes(self.logs.task_ids(), tasks)
+            )
+        if SUMMARY in artifacts and (tasks or self._has_agents()):
+            unfit.artifacts[SUMMARY] = "in a directory with agents or tasks, their summary has this name"
+        return unfit
+
+    def _has_agents(self) -> bool:
+        return self._files.agents.is_dir() or self._files.results.is_dir()
 
     def read(self, name: str) -> Artifact:
         path = self._files.artifact(name)
@@ -183,3 +197,20 @@ class VolumeSite(Site, Closable):
         with reported(f"read {marker}"):
             created = marker.stat().st_mtime_ns if marker.exists() else 0
         return hashlib.sha256(f"{self._files.key} {created}".encode()).hexdigest()
+
+
+def _ignores_case(directory: Path) -> bool:
+    with (
+        reported(f"write to {directory}"),
+        tempfile.NamedTemporaryFile(dir=directory, prefix=".case") as file,
+    ):
+        return (directory / Path(file.name).name.upper()).exists()
+
+
+def _case_clashes(existing: Iterable[str], new: Iterable[str]) -> dict[str, str]:
+    first = {name.casefold(): name for name in existing}
+    return {
+        name: f"this volume ignores case, and has {other!r}"
+        for name in new
+        if (other := first.setdefault(name.casefold(), name)) != name
+    }

@@ -19,7 +19,7 @@ from laila.artifacts import TrustSet
 from laila.cli.command import command, option, trust_options
 from laila.cli.output import print_result, trust_set, when
 from laila.cli.storages import NODES_OPTIONS, connected_storage, named_store, require_store, store_option
-from laila.errors import BadConfig, NotFound
+from laila.errors import BadConfig, DeadlineExceeded, NotFound
 from laila.system.display.formatting import plain, span, table
 
 _TRUST_HELP = """
@@ -27,12 +27,12 @@ Trusted signers are the keys given with --trust and those certified under the se
 Without either option, the key of this node or user and the secret in LAILA_SECRET_FILE are used.
 Files from other signers are listed as untrusted, and their content is never printed.
 
-exit codes: 0 success; 1 no such store, or no trusted result; 2 invalid arguments."""
+exit codes: 0 success; 1 no such store, no trusted result, or a task that was given up; 2 invalid arguments."""
 _COMMON = (store_option(), *trust_options(), *NODES_OPTIONS)
 _REMOVABLE = {"finished": "tasks", "failed": "tasks", "expired": "agents"}
 _SECONDS = {"": 1, "s": 1, "m": 60, "h": 3600, "d": 86_400}
 _AGENT_HEAD = ["AGENT", "STATUS", "SEEN", "NODE", "CAPABILITIES", "SIGNED BY", "REGISTERED"]
-_TASK_HEAD = ["TASK", "STATUS", "HOLDER", "PID", "FAILURES", "LAST FAILURE"]
+_TASK_HEAD = ["TASK", "STATUS", "HOLDER", "PID", "SINCE", "FAILURES", "LAST FAILURE"]
 _RESULT_HEAD = ["TASK", "AGENT", "STATUS", "SIGNED BY", "PUBLISHED"]
 
 
@@ -130,6 +130,7 @@ def _task_row(record: dict[str, Any]) -> list[str]:
         record["status"],
         record["agent_id"] or "-",
         str(record["pid"] or "-"),
+        "-" if record["age"] is None else f"{span(record['age'])} ago",
         str(len(failures)),
         failures[-1] if failures else "-",
     ]
@@ -177,6 +178,9 @@ def _show_results(arguments: argparse.Namespace, directory: AgentDirectory) -> N
         _list_results(arguments, directory, directory.get_results(arguments.task))
         return
     result = first or directory.get_result(arguments.task)
+    if result is None:
+        with contextlib.suppress(DeadlineExceeded):
+            result = directory.wait_result(arguments.task, 0.0)  # it tells if the task was given up
     if result is None:
         raise NotFound(
             f"task {arguments.task!r} has no result in {directory.shared_path}; wait for one with --wait SECONDS"

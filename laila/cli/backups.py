@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import copy
 import shutil
 import signal
 import sys
@@ -27,7 +28,7 @@ from laila.backup.locations import (
 )
 from laila.backup.restore import OnConflict, restore_backup
 from laila.backup.site import Site
-from laila.backup.table_site import ReplicaSite, TableSite
+from laila.backup.table_site import ENTRIES, ReplicaSite, TableSite
 from laila.backup.volume_site import APPLICATIONS, VolumeSite
 from laila.cli.command import command, group, option, timeout_option, trust_options
 from laila.cli.identity import IDENTITY_OPTION, command_policy
@@ -47,6 +48,7 @@ from laila.cli.storages import (
     values_on_disk,
 )
 from laila.errors import AlreadyPublished, BadConfig, BadValue, ConditionFailed, Corrupt, LailaError, NotFound
+from laila.peering.policy import Policy
 from laila.pools.base import Pool
 from laila.replication.addresses import DEFAULT_POOL, NodesAddress, is_node
 from laila.replication.pool import ReplicatedPool
@@ -57,8 +59,9 @@ from laila.stores.shared.certificate_file import store_directories
 from laila.stores.shared.store_directory import FORMAT, SUFFIX, names_in
 from laila.system.display.formatting import first_few, plain, size
 from laila.system.files.durable_files import reported
-from laila.system.keyring import command_keyring
+from laila.system.keyring import Keyring, command_keyring
 from laila.system.secret import is_known, read_secret
+from laila.tables.node_table import NodeTable
 from laila.tables.opening import directory_of, open_table
 
 _PIPE = "-"
@@ -82,6 +85,7 @@ _STORAGE_OPTIONS = (
     _LOCKS_OPTION,
     *_TRUST_OPTIONS,
     IDENTITY_OPTION,
+    option("--without-entries", "only artifacts and tasks, as for a directory or stateless nodes"),
     timeout_option(None, "seconds without progress after which a request to replicas fails (default: 30)"),
 )
 _SOURCE_OPTIONS = (
@@ -112,6 +116,7 @@ def _open_site(arguments: argparse.Namespace, *, restoring: bool = False) -> Ite
     store, *others = named_stores(arguments)
     if arguments.locks is not None and (others or is_node(store) or _names_replica_directories(store)):
         raise BadConfig("only a shared directory has a lock service; leave out --locks")
+    opening: Callable[..., contextlib.AbstractContextManager[tuple[Site, TrustSet]]]
     if others or _names_replica_directories(store):
         opening = _open_replicas
     elif is_node(store):
@@ -121,7 +126,7 @@ def _open_site(arguments: argparse.Namespace, *, restoring: bool = False) -> Ite
     with opening(arguments, restoring=restoring) as (site, trust):
         if not restoring and not site.exists():
             raise no_store(site.location)
-        yield site, trust
+        yield site.without_entries() if arguments.without_entries and not restoring else site, trust
 
 
 def _names_replica_directories(store: str) -> bool:
@@ -135,8 +140,13 @@ def _names_replica_directories(store: str) -> bool:
 
 
 @contextlib.contextmanager
-def _open_replicas(arguments: argparse.Namespace, *, restoring: bool) -> Iterator[tuple[Site, TrustSet]]:
-    with open_replicas(arguments, restoring=restoring) as store, ReplicatedPool(store.client) as pool:
+def _open_replicas(
+    arguments: argparse.Namespace, *, restoring: bool, may_create: bool = True
+) -> Iterator[tuple[Site, TrustSet]]:
+    with (
+        open_replicas(arguments, restoring=restoring, create=restoring and may_create) as store,
+        ReplicatedPool(store.client) as pool,
+    ):
         site: Site = ReplicaSite(pool, store.trust, store.secret)
         if store.application:
             site = site.application(store.application)
@@ -155,20 +165,32 @@ def _open_nodes(arguments: argparse.Namespace, *, restoring: bool) -> Iterator[t
         with _open_replicas(arguments, restoring=restoring) as opened:
             yield opened
         return
+    if pool.replica and not arguments.without_entries:
+        on_replicas = copy.copy(arguments)
+        on_replicas.store = [str(replace(address, name=pool.replica))]
+        # The address may have only one of the nodes, which create their store by themselves.
+        with _open_replicas(on_replicas, restoring=restoring, may_create=False) as opened:
+            yield opened
+        return
     whole = replace(address, application="")
-    if pool.replica:
-        entries_at = str(replace(address, name=pool.replica))
-    else:
-        application = f"?application={address.application}" if address.application else ""
-        entries_at = f"{pool.kind}:PLACE{application}, with the PLACE of LAILA_POOLS"
     with (
         command_policy(arguments) as policy,
         open_table(str(whole), secret, policy, create=restoring) as table,
     ):
+        entries_at = ""
+        if not (restoring or arguments.without_entries) and _has_entries(address, secret, policy):
+            application = f"?application={address.application}" if address.application else ""
+            entries_at = f"{pool.kind}:PLACE{application} with the PLACE of LAILA_POOLS"
         site: Site = TableSite(table, None, trust, secret, entries_at)
         if address.application:
             site = site.application(address.application)
         yield site, trust
+
+
+def _has_entries(address: NodesAddress, secret: Keyring | None, policy: Policy) -> bool:
+    with NodeTable.open(address, secret, policy) as table:
+        owners = table.entry_owners()
+    return address.application in owners if address.application else bool(owners)
 
 
 @contextlib.contextmanager
@@ -192,7 +214,7 @@ def _open_directory_or_pool(
 @command(
     "Write a signed backup while the storage is in use. Of replicas, it is one revision, and needs a quorum. A file\n"
     "or S3 object appears only when it is finished, and is read back and verified. The backup is not encrypted.\n"
-    "It has all applications, unless the address names one. Through the pool of nodes, it has no entries.\n"
+    "It has all applications, unless the address names one. Nodes export entries only of a replicated pool.\n"
     "Untrusted or oversized data is left out and named. Such a backup deletes no other, and gets the suffix\n"
     ".incomplete if its name is generated or taken.\n"
     + _HELP.format("the backup is complete", "it lacks names, there is no store, or verification failed"),
@@ -228,6 +250,8 @@ def create(arguments: argparse.Namespace) -> int:
         )
         if UNSETTLED in result["missing"].values():
             advice = "Pause the writers of manifests and try again, or use the server's own backup"
+        if ENTRIES in result["missing"]:
+            advice = "The MISSING line says what to do"
         lacking = _listed(result["missing"])
         print(f"laila: the backup is incomplete: it lacks {lacking}. {advice}", file=sys.stderr)
         return 1
@@ -322,7 +346,10 @@ def verify(arguments: argparse.Namespace) -> None:
     "directory becomes a shared directory, or with a comma after it a replica. If the storage has another version of\n"
     "any of the backup's names, nothing is written until you choose what happens to those. Names that are not in the\n"
     "backup stay as they are. After an interruption, run the command again.\n"
-    + _HELP.format("done", "the backup is damaged, or the storage has other versions of its names"),
+    + _HELP.format(
+        "all of it is in the storage",
+        "the backup is damaged, the storage has other versions of its names, or it cannot hold some of them",
+    ),
     "examples:\n  laila backup restore laila.backup --store postgresql://laila@db/laila\n"
     "  laila backup restore s3://bucket/laila.backup --also-accept old-secret\n"
     "  kubectl exec -i laila-0 -- laila backup restore - <laila.backup",
@@ -334,7 +361,7 @@ def verify(arguments: argparse.Namespace) -> None:
     failures=_FAILURES,
 )
 @_as_job()
-def restore(arguments: argparse.Namespace) -> None:
+def restore(arguments: argparse.Namespace) -> int:
     on_conflict = _on_conflict(arguments)
     named_stores(arguments)  # report a mistake before the whole backup is read
     trust = _backup_signers(arguments)
@@ -342,18 +369,28 @@ def restore(arguments: argparse.Namespace) -> None:
         with ProgressBar("verifying") as bar:
             backup = VerifiedBackup(file, location, trust, bar.update)
         with _open_site(arguments, restoring=True) as (site, readers), ProgressBar("restoring") as bar:
-            counts = asdict(restore_backup(site, backup, readers, on_conflict, bar.update))
+            entries = not arguments.without_entries
+            counts = asdict(restore_backup(site, backup, readers, on_conflict, bar.update, entries=entries))
     result = _described(backup.summary, location) | counts
     lines = _summary_lines("verified", result)
     skipped = counts.pop("skipped")
+    unfit = counts.pop("unfit")
     lines.append("names: " + ", ".join(f"{count:,} {outcome}" for outcome, count in counts.items()))
     if result["applications"]:
         lines.append(_application_hint(named_stores(arguments), result["applications"][0]))
+    lines += [plain(f"NOT RESTORED {name}: {reason}") for name, reason in unfit.items()]
     if skipped:
-        lines.append(
-            f"{skipped:,} entries were NOT restored; for those, pass the address of a server or of replicas to --store"
-        )
+        lines.append(f"{skipped:,} entries were NOT restored")
     print_result(arguments, result, "\n".join(lines))
+    problems = [f"this storage cannot hold {_listed(unfit)}"] if unfit else []
+    if skipped and entries:
+        problems.append(
+            "entries need the address of a server or of replicas in --store, or pass --without-entries"
+        )
+    if problems:
+        print(f"laila: the restore is incomplete: {'; '.join(problems)}", file=sys.stderr)
+        return 1
+    return 0
 
 
 def _application_hint(stores: list[str], application: str) -> str:

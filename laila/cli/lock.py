@@ -22,7 +22,7 @@ from laila.cli.storages import STORE_ENV
 from laila.errors import BadConfig, BadName, BadValue, LailaError, LockLost, LockTimeout
 from laila.locks import Lock, LockService, connect, lock_directory
 from laila.locks.exclusive_run.guard import NOT_EXECUTABLE, NOT_FOUND
-from laila.locks.exclusive_run.wrapper import Wrapper
+from laila.locks.exclusive_run.wrapper import Wrapper, end_like
 
 LOCK_HELD = 75
 """EX_TEMPFAIL of sysexits.h: try again later."""
@@ -39,7 +39,7 @@ def _command_after_options(parser: argparse.ArgumentParser) -> None:
     "Run a command while holding a lock, so that only one copy of it is active. Other copies wait as\n"
     "standbys, also through an outage of the lock service. The command and its children have ended\n"
     "before the next copy starts. The command gets this program's signals, and the lock's fencing token\n"
-    "in LAILA_LOCK_TOKEN.",
+    "in LAILA_LOCK_TOKEN. A lock means never at once, and not once: a second copy may repeat a job.",
     "examples:\n"
     "  export LAILA_STORE=laila://laila:7400/cluster/shop LAILA_SECRET_FILE=credential\n"
     "  laila lock scheduler -- celery -A shop beat     one copy runs, and the others stand by\n"
@@ -47,7 +47,7 @@ def _command_after_options(parser: argparse.ArgumentParser) -> None:
     "  laila lock scheduler --show                     name the holder\n"
     "  laila lock backup --locks redis://cache --ttl 60 --grace 20 -- ./backup.sh\n"
     "\n"
-    "exit codes: that of the command, or 128 plus the number of the signal that ended it; otherwise\n"
+    "It exits like the command: with its code, or by its signal. Otherwise the exit code is\n"
     "  75        another copy held the lock until the timeout\n"
     "  76        the lock was lost, and the command was stopped\n"
     "  1, 2      the lock service failed or refused; the usage or the configuration is wrong\n"
@@ -66,8 +66,8 @@ def _command_after_options(parser: argparse.ArgumentParser) -> None:
     ),
     option(
         "--grace SECONDS",
-        "time between SIGTERM and SIGKILL when the command or its children must be stopped; at most half of the "
-        "lock's ttl (default: a fifth of it)",
+        "time between SIGTERM and SIGKILL when the command or its children must be stopped; a longer one needs a "
+        "longer --ttl (default: a fifth of that)",
     ),
     option("--show", "print the exclusive holder instead of running a command"),
     _command_after_options,
@@ -86,11 +86,17 @@ def lock(arguments: argparse.Namespace) -> int:
         _report(arguments, BadConfig(f"cannot run {program}: it was not found; check its name and PATH"))
         return NOT_FOUND
     wrapper = Wrapper(partial(_notify, arguments))
+    return end_like(_run(arguments, wrapper))
+
+
+def _run(arguments: argparse.Namespace, wrapper: Wrapper) -> int:
     with _connect(arguments) as service:
         try:
             service.check_grace(arguments.grace)
         except BadValue as error:
             raise UsageError(f"--grace: {error}") from error
+        if _address(arguments).startswith("laila://"):
+            _require_time_to_fail_over(service.ttl, arguments.grace)
         try:
             return wrapper.run(
                 _named_lock(arguments, service), arguments.trailing, arguments.timeout, arguments.grace
@@ -101,6 +107,16 @@ def lock(arguments: argparse.Namespace) -> int:
         except LockLost as error:
             _report(arguments, error)
             return LOCK_LOST
+
+
+def _require_time_to_fail_over(ttl: float, grace: float | None) -> None:
+    from laila.locks.table_lock import min_ttl
+
+    if ttl < (needed := min_ttl(grace)):
+        raise UsageError(
+            f"with a ttl of {ttl:g} s and this grace, the failure of one node could stop the command; pass "
+            f"--ttl {math.ceil(needed)} or more"
+        )
 
 
 def _check_usage(arguments: argparse.Namespace) -> None:

@@ -248,17 +248,15 @@ class OpenedReplicas(NamedTuple):
 
 @contextlib.contextmanager
 def open_replicas(
-    arguments: argparse.Namespace, *, quorum: bool = True, restoring: bool = False
+    arguments: argparse.Namespace, *, quorum: bool = True, restoring: bool = False, create: bool = False
 ) -> Iterator[OpenedReplicas]:
-    """Open the store for the block, and wait for its `quorum`. Only when `restoring` do blank replicas get a store."""
+    """Open the store for the block, and wait for its `quorum`. With `create`, blank replicas get a store."""
     named = _split_directories(named_stores(arguments))
     members = _members(named, "--store")
     application = listed_replicas(named)[1]
     trust, secret = credentials(arguments, members, restoring=restoring)
     with values_on_disk(), command_policy(arguments) as policy:
-        client = open_client(
-            members, secret=secret, policy=policy, timeout=arguments.timeout, create=restoring
-        )
+        client = open_client(members, secret=secret, policy=policy, timeout=arguments.timeout, create=create)
         # Only an address tells a store its application.
         open_artifacts = partial(
             ReplicatedStore,
@@ -270,7 +268,7 @@ def open_replicas(
         )
         with contextlib.closing(client.transport), refusing_pools(client):
             if quorum:
-                await_store(client, create=restoring, restoring=restoring)
+                await_store(client, create=create, restoring=restoring)
             yield OpenedReplicas(client, trust, secret, application, open_artifacts)
 
 

@@ -37,9 +37,9 @@ from laila.errors import (
     LockRefused,
     LockUnavailable,
 )
-from laila.locks.base import Deadline, Holder, Lock, LockService
+from laila.locks.base import GRACE_FRACTION, Deadline, Holder, Lock, LockService
 from laila.locks.callers import holder_record, printable_line
-from laila.locks.leases import LEASED, RENEWALS_PER_LEASE, LeasedHold, LeasedRequests
+from laila.locks.leases import LEASED, RENEWALS_PER_LEASE, VALID_FRACTION, LeasedHold, LeasedRequests
 from laila.locks.lock_server import ServerSettings
 from laila.pools.backend import is_transient
 from laila.pools.lock_queue import (
@@ -54,11 +54,14 @@ from laila.pools.lock_queue import (
 from laila.pools.lock_queues import MAX_WAIT
 from laila.pools.table import Table
 from laila.system.clock import SYSTEM, Clock
+from laila.system.files.reserve import is_full
 from laila.system.keyring import Secret, cluster_keyring
 from laila.tables.opening import open_table
 
 MAX_PATIENCE = 1.0
 """Seconds after which a call is also sent to the next node. A short `ttl` shortens them to a tenth of itself."""
+FAILOVER_TIME = 3.0
+"""Seconds that a renewal may take while nodes replace one that is paused, and elect a leader."""
 _FIRST_PAUSE = 0.005
 _MAX_PAUSE = 0.25
 _MIN_REQUEST_TIMEOUT = 2.0
@@ -256,7 +259,7 @@ class TableService(LockService):
         try:
             yield
         except LailaError as error:
-            if is_transient(error):
+            if is_transient(error) or is_full(error):
                 raise LockUnavailable(f"{self.table.location} cannot lock now: {error}") from error
             raise LockRefused(f"{self.table.location} cannot lock: {error}") from error
 
@@ -367,6 +370,14 @@ def connect_table(
         raise BadConfig(f"locks on nodes have no option {unknown!r}; the options are ttl, timeout and prefix")
     table = open_table(address, cluster_keyring(secret), lazily=True, create=False, clock=clock)
     return TableService(table, settings, node, clock=clock)
+
+
+def min_ttl(grace: float | None) -> float:
+    """Return the shortest `ttl` with which a holder need not stop when one node fails. None is the default grace."""
+    spare = VALID_FRACTION - 1 / RENEWALS_PER_LEASE
+    if grace is None:
+        return FAILOVER_TIME / (spare - GRACE_FRACTION)
+    return (FAILOVER_TIME + grace) / spare
 
 
 def _without_waiting(calls: Sequence[LockCall]) -> list[LockCall]:

@@ -376,10 +376,11 @@ class Transactional(Versioned):
         """Return the first change of any of these keys after a version, or with None their current record."""
 
     @abstractmethod
-    def changes_named(self, prefix: str, cursor: bytes, after: str | None) -> ChangePage:
+    def changes_named(self, prefix: str, cursor: bytes, after: str | None, *, values: bool) -> ChangePage:
         """Return the next changes of the entries whose names begin with `prefix`. Raises HistoryCompacted.
 
-        Without a cursor, they begin at the version `after`, or with None at the entries that exist.
+        Without a cursor, they begin at the version `after`, or with None at the entries that exist. Without `values`,
+        each record is a `name_record`.
         """
 
     @abstractmethod

@@ -489,6 +489,32 @@ def removal(global_id: str, version: str, nickname: str | None = None) -> Entry:
     return entry
 
 
+class _Name(_WithoutPayload):
+    """What `watch` yields with `values=False`."""
+
+    __slots__ = ()
+
+    @property
+    def record(self) -> Encoded:  # type: ignore[override]
+        raise BadValue("a watch with values=False has only ids, nicknames and versions; remember the entry")
+
+    def __repr__(self) -> str:
+        name = f" {self.nickname!r}" if self.nickname else ""
+        return f"<write of{name} {self.global_id}>"
+
+
+def name_record(nickname: str | None) -> Encoded:
+    """Return the record that stands for an entry in a watch without values."""
+    return Encoded(msgpack.packb(["constant", nickname, 0, None], unicode_errors="surrogatepass"))
+
+
+def name_entry(global_id: str, record: Encoded) -> Entry:
+    """Return the entry of a `name_record`."""
+    entry = Entry.from_record(global_id, record)
+    object.__setattr__(entry, "__class__", _Name)
+    return entry
+
+
 def entry_without_payload(reference: str, head: bytes) -> Entry:
     """Build an entry from the head of a record alone. Accessing its payload raises BadValue. Raises Corrupt."""
     entry = Entry.from_record(split_reference(reference)[0], Encoded(head, ()))
@@ -703,6 +729,14 @@ def with_deadline(record: Encoded, deadline: float) -> Encoded:
     fields, end = _header_fields(record.head)
     header = msgpack.packb([*fields[:-1], deadline], unicode_errors="surrogatepass")
     return Encoded(b"".join((EXPIRING, header[1:], memoryview(record.head)[end:])), record.buffers)
+
+
+def with_evolution(record: Encoded, evolution: int) -> Encoded:
+    """Return a variable's record with another version number."""
+    fields, end = _header_fields(record.head)
+    header = msgpack.packb([*fields[:2], evolution, *fields[3:]], unicode_errors="surrogatepass")
+    head = memoryview(record.head)
+    return Encoded(b"".join((head[:1], header[1:], head[end:])), record.buffers)
 
 
 def _packed_kind(head: bytes) -> bytes:

@@ -92,6 +92,8 @@ TABLE_ROW = "@table_row"
 """Marks the records that are rows of the pool's table; see table.py."""
 APPLICATION_ENTRY = "@application_entry"
 """Marks the records that belong to the pool of one application; see applications.py."""
+NO_ENTRIES = (TABLE_ROW, EXPIRY, LOCK)
+"""The endings of the keys that belong to no entry."""
 MAX_ID = 255
 """The maximum number of characters in the id of a variable with a history."""
 MAX_NICKNAMES = 10_000
@@ -136,6 +138,11 @@ def split_application_entry(stored: str) -> tuple[str, str]:
         return "", stored
     application, _, key = stored.removesuffix(APPLICATION_ENTRY).partition("/")
     return application, key
+
+
+def is_entry(stored: str) -> bool:
+    """Return whether a record of the whole pool is a part of an entry, of any application."""
+    return not stored.removesuffix(APPLICATION_ENTRY).endswith(NO_ENTRIES)
 
 
 def pin_key(key: str) -> str | None:

@@ -21,7 +21,7 @@ import msgspec
 from msgspec import Meta
 
 NAMED_LOCKS = "locks"
-"""The space of the locks of `laila.locks`. Their rows are never deleted, because they have the last token."""
+"""The space of the locks of `laila.locks`. A row has the last token; lock_rows.py removes idle ones."""
 EDIT_LOCKS = "edits"
 """The space of the locks that the writers of an artifact hold."""
 SAVE_LOCKS = "saves"
@@ -35,7 +35,7 @@ WANTED_EXCLUSIVELY = b"x"
 """The summary of a lock's row while an exclusive request is in its queue."""
 _MAX_TTL = 86400.0
 _MAX_TOMBSTONES = 1000
-_TOKENS_PER_SECOND = 1_000_000
+TOKENS_PER_SECOND = 1_000_000
 
 _Text = Annotated[str, Meta(max_length=256)]
 _Seconds = Annotated[float, Meta(ge=0, le=_MAX_TTL)]
@@ -85,7 +85,7 @@ class LockRequest(msgspec.Struct, array_like=True, frozen=True):
     Attributes:
         expires: The Unix time at which its lease ends, by the table's clock.
         token: Its fencing token, or None while it waits.
-        since: The Unix time of the grant.
+        since: The Unix time of the grant, or of its arrival while it waits.
         took_over: Whether the exclusive holder before it never released the lock, and so may still be running.
     """
 
@@ -155,10 +155,20 @@ class LockQueue:
     def find(self, id: bytes) -> LockRequest | None:
         return next((request for request in self.requests if request.id == id), None)
 
-    def apply(self, call: LockCall, now: float, has_expired: HasExpired) -> None:
+    def position_for(self, arrived: float | None) -> int:
+        """Return the index at which a request joins that has waited since a Unix time, or that is new."""
+        for position, request in enumerate(self.requests):
+            if arrived is not None and request.token is None and request.since > arrived:
+                return position
+        return len(self.requests)
+
+    def apply(
+        self, call: LockCall, now: float, has_expired: HasExpired, arrived: float | None = None
+    ) -> None:
         """Make a call at a Unix time, remove the requests that have expired, and grant the lock to those that follow.
 
-        A request whose lease has expired can still be renewed until a call of another one has removed it.
+        A request whose lease has expired can still be renewed until a call of another one has removed it. One that has
+        waited outside the queue joins it ahead of those that came after the Unix time `arrived`.
         """
         if call.action == "inspect":
             return
@@ -169,7 +179,10 @@ class LockQueue:
                 request, expires=now + call.ttl
             )
         elif call.action != "renew" and call.id not in self.tombstones and len(self.requests) < MAX_REQUESTS:
-            self.requests.append(LockRequest(call.id, call.shared, call.ttl, now + call.ttl, call.requester))
+            request = LockRequest(
+                call.id, call.shared, call.ttl, now + call.ttl, call.requester, since=arrived or now
+            )
+            self.requests.insert(self.position_for(arrived), request)
         self._remove_expired(now, has_expired)
         self._grant(now)
         if call.action == "try" and (request := self.find(call.id)) is not None and request.token is None:
@@ -206,7 +219,7 @@ class LockQueue:
                 continue
             if not request.shared:
                 # The time is a floor, so that tokens go on rising in a table that was restored or created anew.
-                self.token = max(self.token + 1, int(now * _TOKENS_PER_SECOND))
+                self.token = max(self.token + 1, int(now * TOKENS_PER_SECOND))
             self.requests[position] = msgspec.structs.replace(
                 request, token=self.token, since=now, took_over=self.abandoned and not request.shared
             )

@@ -14,6 +14,10 @@ eight clients of one node compete for a lock:
 A lease ends by the table's clock, so that a new process can tell at once that a holder is dead. That clock may jump.
 Whoever has seen a renewal therefore also counts by its own monotonic clock, and ends a lease neither much earlier nor
 later than that.
+
+Programs that use a server directly each write the row themselves, so a crowd of waiters could make the holder's renewal
+lose every race. Therefore, while a holder stays long enough to renew, only the first few waiters keep their places. The
+others just read, and join in their order of arrival when their turn is near and no renewal is due.
 """
 
 from __future__ import annotations
@@ -21,6 +25,7 @@ from __future__ import annotations
 import contextlib
 import math
 import threading
+import weakref
 from collections import OrderedDict, deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
@@ -42,10 +47,11 @@ from laila.pools.lock_queue import (
     Requester,
     Submission,
 )
+from laila.pools.lock_rows import IDLE_AFTER, Rows, decode_queue, encode_queue, space_of, sweep, token_floor
 from laila.system import forks
 from laila.system.clock import SYSTEM, Clock
 from laila.system.jitter import jitter
-from laila.system.timers import Timers
+from laila.system.timers import Timers, call_later
 
 MAX_WAIT = 15.0
 """The longest time for which an answer is held back, in seconds."""
@@ -53,6 +59,15 @@ CLOCK_AGE = 10.0
 """Seconds for which a reading of the table's clock is carried forward."""
 UNKNOWN_HOLDER_TTL = 10.0
 """The least time for which a lock with a damaged row is granted to nobody, in seconds."""
+MAX_DIRECT_WAITERS = 2
+"""The waiters that keep their places behind a long hold, if each writes to a server itself."""
+_LONG_HOLD = 0.25
+"""The fraction of its `ttl` after which a hold counts as long. Its first renewal is due soon after."""
+_SLOW_POLL = 0.5
+"""Seconds between two reads of the first waiter behind a long hold, on a server without notifications."""
+SWEEP_INTERVAL = 2 * IDLE_AFTER
+_EARLY_SWEEP_CHANCE = 1 / 32
+"""How often a process sweeps at once. Where all of them end within a minute, no other sweep would happen."""
 _POLLS_PER_LEASE = 3
 _MAX_WORKERS = 16
 _MAX_FOLLOWERS = 512
@@ -67,11 +82,8 @@ _MIN_HOLD = 0.001
 """Seconds for which an answer is held back at least. The rest of a period can be lost in rounding."""
 _SLOW_READING = 0.25
 
-_encode = msgspec.msgpack.Encoder().encode
-_decode = msgspec.msgpack.Decoder(LockQueue).decode
 
-
-class _QueueStorage(Protocol):
+class _QueueStorage(Rows, Protocol):
     """What is needed of the `DirectTable` that owns the queues."""
 
     location: str
@@ -81,12 +93,6 @@ class _QueueStorage(Protocol):
     def stored_info(self) -> Any: ...
 
     def time_bounds(self) -> tuple[float, float]: ...
-
-    def get(self, keys: Sequence[str]) -> Sequence[Any]: ...
-
-    def put(self, key: str, version: str | None, value: bytes, summary: bytes) -> str | None: ...
-
-    def delete(self, key: str, version: str) -> bool: ...
 
     def wait(self, key: str, version: str | None, timeout: float) -> bool: ...
 
@@ -159,6 +165,8 @@ class _Lock:
     sightings: dict[bytes, _Sighting] = field(default_factory=dict)
     own_ids: set[bytes] = field(default_factory=set)
     """The requests in the queue whose calls come through here."""
+    arrivals: dict[bytes, float] = field(default_factory=dict)
+    """The Unix time of the first call of each direct waiter here, which may lose its place in the queue."""
     pending: list[_Pending] = field(default_factory=list)
     waiters: set[_Pending] = field(default_factory=set)
     is_scheduled: bool = False
@@ -191,11 +199,36 @@ class _Lock:
     def has_expired(self, now: _Moment, request: LockRequest) -> bool:
         return self.time_left(now, request) <= 0
 
+    def waiters_ahead(self, now: _Moment, id: bytes) -> int:
+        """Return how many live waiters are ahead of a request, or would be if it joined."""
+        requests = self.queue.requests
+        own = self.queue.find(id)
+        position = self.queue.position_for(self.arrivals.get(id)) if own is None else requests.index(own)
+        return sum(1 for one in requests[:position] if one.token is None and not self.has_expired(now, one))
+
+    def long_holder(self, now: _Moment) -> LockRequest | None:
+        """Return a live holder that has had the lock for so long that it needs renewals."""
+        for request in self.queue.requests:
+            if request.token is None:
+                break
+            if now.latest - request.since > request.ttl * _LONG_HOLD and not self.has_expired(now, request):
+                return request
+        return None
+
 
 class LockQueues:
-    """The locks in a table. Thread-safe. Its threads run only while there are calls."""
+    """The locks in a table. Thread-safe. Its threads run only while there are calls.
 
-    def __init__(self, table: _QueueStorage, clock: Clock = SYSTEM) -> None:
+    Attributes:
+        is_direct: Whether each waiter is a program of its own, which writes to a server. A node resets it.
+        is_polled: Whether that server has no notifications.
+    """
+
+    def __init__(
+        self, table: _QueueStorage, clock: Clock = SYSTEM, *, is_direct: bool = False, is_polled: bool = False
+    ) -> None:
+        self.is_direct = is_direct
+        self.is_polled = is_polled
         self._has_id = False
         self._table = table
         self._clock = clock
@@ -214,6 +247,10 @@ class LockQueues:
         self._followers = 0
         self._reading = _Moment(-math.inf, 0.0, 0.0)
         self._reading_ends = -math.inf
+        self._floors: dict[str, int] = {}
+        """The `token_floor` of each space. It is no older than the reading of the clock."""
+        self._is_sweep_planned: dict[str, bool] = {}
+        """For each space in which a row was created here."""
 
     def submit(self, calls: Sequence[LockCall], reply: Reply) -> Submission:
         """Make one or more calls, without blocking. `reply` gets all answers, or the first error. Raises Busy."""
@@ -305,8 +342,14 @@ class LockQueues:
         for pending in batch:
             call = pending.call
             request = lock.queue.answer(call, partial(lock.has_expired, now))
+            if self.is_direct and call.action == "acquire":
+                lock.arrivals.setdefault(call.id, now.latest)
+            else:
+                lock.arrivals.pop(call.id, None)
             if call.action == "acquire" and request is None and len(requests) >= MAX_REQUESTS:
                 pending.submission.end(Busy(f"{MAX_REQUESTS:,} requests are waiting for this lock already"))
+            elif call.wait > 0 and self._must_stand_back(lock, call, now):
+                self._answer_later(pending, request, lock.waiters_ahead(now, call.id))
             elif call.action == "acquire" and call.wait > 0 and request is not None and request.token is None:
                 self._hold_back(lock, pending, request)
             else:
@@ -317,11 +360,7 @@ class LockQueues:
         was_read = False
         for conflicts in range(_MAX_CONFLICTS):
             now = self._now()
-            queue = lock.queue.copy()
-            for call in calls:
-                queue.apply(call, now.latest, partial(lock.has_expired, now))
-            if queue.is_unused and not lock.key.startswith(NAMED_LOCKS):
-                queue = LockQueue()
+            queue = self._applied(lock, calls, now)
             if queue == lock.queue:
                 if was_read:  # otherwise nothing shows that the copy is current
                     return now
@@ -336,6 +375,35 @@ class LockQueues:
             was_read = True
         raise Busy(f"others keep changing {lock.key} in {self._table.location}; try again")
 
+    def _applied(self, lock: _Lock, calls: list[LockCall], now: _Moment) -> LockQueue:
+        """Return the queue after these calls."""
+        queue = lock.queue.copy()
+        is_named = lock.key.startswith(NAMED_LOCKS)
+        if is_named and lock.version is None and any(call.action in ("acquire", "try") for call in calls):
+            space = space_of(lock.key)
+            if (floor := self._floors.get(space)) is None:
+                floor = token_floor(self._table, space)
+                self._floors[space] = floor
+            queue.token = floor
+        for call in calls:
+            if not self._must_stand_back(lock, call, now):
+                queue.apply(call, now.latest, partial(lock.has_expired, now), lock.arrivals.get(call.id))
+        if queue.is_unused and (lock.version is None or not is_named):
+            return LockQueue()
+        return queue
+
+    def _must_stand_back(self, lock: _Lock, call: LockCall, now: _Moment) -> bool:
+        """Return whether a call would only join the queue or renew a place in it, and must not write for that."""
+        if not self.is_direct or call.action != "acquire" or (holder := lock.long_holder(now)) is None:
+            return False
+        own = lock.queue.find(call.id)
+        if own is not None and own.token is not None:
+            return False
+        if lock.waiters_ahead(now, call.id) >= MAX_DIRECT_WAITERS:
+            return True
+        is_renewal_due = holder.expires - now.latest < holder.ttl * (1 - 1 / _POLLS_PER_LEASE)
+        return own is None and is_renewal_due and not holder.shared
+
     def _write(self, lock: _Lock, queue: LockQueue, now: _Moment) -> bool:
         if not self._has_id:  # this also refuses a table of an unknown format
             self._has_id = bool(self._table.info().id)
@@ -345,9 +413,11 @@ class LockQueues:
                 return False
         else:
             summary = b"" if all(request.shared for request in queue.requests) else WANTED_EXCLUSIVELY
-            version = self._table.put(lock.key, lock.version, _encode(queue), summary)
+            version = self._table.put(lock.key, lock.version, encode_queue(queue), summary)
             if version is None:
                 return False
+            if lock.version is None and lock.key.startswith(NAMED_LOCKS):
+                self._plan_sweep(space_of(lock.key))
         lock.adopt(version, queue, written_after=now.local, asked_at=now.local, now=self._clock.boot())
         return True
 
@@ -355,7 +425,7 @@ class LockQueues:
         asked_at = self._clock.boot()
         (row,) = self._table.get([lock.key])
         try:
-            queue = LockQueue() if row is None else _decode(row.value)
+            queue = LockQueue() if row is None else decode_queue(row.value)
         except (msgspec.DecodeError, UnicodeError):
             assert row is not None
             self._replace_damaged(lock, row.version)
@@ -369,7 +439,7 @@ class LockQueues:
         """Give the lock to an unknown holder for one lease, by whose end the real one has learned of its loss."""
         ttl = max([UNKNOWN_HOLDER_TTL, *(request.ttl for request in lock.queue.requests)])
         unknown = LockRequest(b"?", False, ttl, self._now().latest + ttl, Requester(), lock.queue.token)
-        data = _encode(LockQueue([unknown], lock.queue.token))
+        data = encode_queue(LockQueue([unknown], lock.queue.token))
         if self._table.put(lock.key, version, data, WANTED_EXCLUSIVELY) is not None:
             return
         if self._table.delete(lock.key, version):  # some backends cannot replace a damaged record
@@ -383,12 +453,43 @@ class LockQueues:
             earliest, latest = self._table.time_bounds()
             answered_at = self._clock.boot()
             duration = answered_at - asked_at
+            self._floors = {}
             self._reading = _Moment(answered_at, earliest, latest + duration)
             self._reading_ends = answered_at + (CLOCK_AGE if duration < _SLOW_READING else duration)
         reading = self._reading
         return reading.after(self._clock.boot() - reading.local)
 
+    # -- idle rows --
+
+    def _plan_sweep(self, space: str) -> None:
+        with self._changed:
+            is_planned = self._is_sweep_planned.get(space)
+            self._is_sweep_planned[space] = True
+        if not is_planned:
+            is_early = is_planned is None and self.is_direct and jitter.random() < _EARLY_SWEEP_CHANCE
+            with contextlib.suppress(Busy):
+                call_later(
+                    0.0 if is_early else SWEEP_INTERVAL, partial(_start_sweep, weakref.ref(self), space)
+                )
+
+    def _sweep(self, space: str) -> None:
+        def expire(key: str) -> None:
+            self.submit([LockCall("renew", key)], lambda _: None)
+
+        self._is_sweep_planned[space] = False
+        with contextlib.suppress(LailaError):  # then the next new row plans another one
+            if sweep(self._table, space, self._now().earliest, expire):
+                self._plan_sweep(space)
+
     # -- waiting --
+
+    def _answer_later(self, waiter: _Pending, request: LockRequest | None, ahead: int) -> None:
+        """Answer a call that has stood back, when its caller should ask again."""
+        seconds = waiter.call.wait
+        if ahead < MAX_DIRECT_WAITERS:  # it waits only for a renewal
+            seconds = min(seconds, _SLOW_POLL)
+        answer = partial(waiter.submission.answer, waiter.position, request)
+        waiter.submission.on_end.append(self._timers.call_later(seconds, answer))
 
     def _hold_back(self, lock: _Lock, waiter: _Pending, request: LockRequest) -> None:
         """Answer a call when its request is granted, or else in time for it to be renewed."""
@@ -432,12 +533,14 @@ class LockQueues:
 
     def _await_change(self, lock: _Lock) -> None:
         version = lock.version
-        time_left = min(map(partial(lock.time_left, self._now()), lock.queue.requests), default=MAX_WAIT)
-        if time_left > 0:
+        now = self._now()
+        time_left = min(map(partial(lock.time_left, now), lock.queue.requests), default=MAX_WAIT)
+        if time_left > 0 and self.is_direct and self.is_polled and lock.long_holder(now) is not None:
+            place = min(map(partial(lock.waiters_ahead, now), lock.own_ids), default=0)
+            self._clock.sleep(min(time_left, _SLOW_POLL * (1 + place)))
+        elif time_left > 0:
             has_changed = self._table.wait(lock.key, version, min(time_left, MAX_WAIT))
-            if (
-                not has_changed or lock.version != version
-            ):  # the second: a worker has made or read that change
+            if not has_changed or lock.version != version:  # then a worker has made or read that change
                 return
         outcomes: list[LockAnswers | Exception] = []
         served = self._clock.event()
@@ -446,9 +549,8 @@ class LockQueues:
             outcomes.append(outcome)
             served.set()
 
-        self.submit(
-            [LockCall("renew", lock.key)], reply
-        )  # it renews nobody, but removes those that have expired
+        # It renews nobody, but removes those that have expired.
+        self.submit([LockCall("renew", lock.key)], reply)
         served.wait()
         if isinstance(outcomes[0], Exception):
             self._clock.sleep(_PAUSE * 5)
@@ -458,3 +560,9 @@ class LockQueues:
             self._clock.start(target, "laila-lock-queue")
         except RuntimeError as error:
             raise Busy(f"this process {error}; try again in a moment") from error
+
+
+def _start_sweep(reference: weakref.ref[LockQueues], space: str) -> None:
+    if (queues := reference()) is not None:
+        with contextlib.suppress(Busy):
+            queues._start_thread(partial(queues._sweep, space))

@@ -363,6 +363,17 @@ def _store_manifests(
         _release(pool, replaced, _Held(replaced.values()).items - kept, set(map(_name, kept)))
 
 
+@contextlib.contextmanager
+def replacing(pool: Pool, names: Sequence[str]) -> Iterator[None]:
+    """Release the manifests that are stored under these ids, once the block has restored the records of others."""
+    before = _present_lists(pool, names)
+    yield
+    after = _present_lists(pool, names)
+    if replaced := {key: held for key, held in before.items() if key not in after}:
+        kept = _Held(after.values()).items
+        _release(pool, replaced, _Held(replaced.values()).items - kept, set(map(_name, kept)))
+
+
 def _put_in_order(pool: Pool, *steps: Mapping[str, Encoded]) -> None:
     """Store the records of each step only with those of the earlier ones; if the pool can, all or none of them."""
     if pool.backend.writes_in_order:

@@ -37,7 +37,7 @@ import msgspec
 from laila.codec import Buffer, Encoded
 from laila.errors import BadConfig, Busy, Closed, Corrupt, StorageError
 from laila.pools import record_format
-from laila.pools.backend import Backend, DatedListing, Searchable, Tagged, before_change
+from laila.pools.backend import Backend, DatedListing, Searchable, Served, Tagged, before_change
 from laila.pools.changes import Changes
 from laila.pools.entries import record_digest
 from laila.pools.expiry import recent_time
@@ -309,8 +309,16 @@ class DirectTable(Table):
     def submit_lock_calls(self, calls: Sequence[LockCall], reply: Reply) -> Submission:
         return self._lock_queues.submit(calls, reply)
 
+    def serve_lock_calls(self, calls: Sequence[LockCall], reply: Reply) -> Submission:
+        """Submit the calls of a node's client. The calls of all its clients share their writes."""
+        self._lock_queues.is_direct = False
+        return self.submit_lock_calls(calls, reply)
+
     @cached_property
     def _lock_queues(self) -> LockQueues:
+        return self._new_lock_queues()
+
+    def _new_lock_queues(self) -> LockQueues:
         return LockQueues(self, self.local_clock)
 
     def has_changed(self, key: str, version: str | None) -> bool:
@@ -369,6 +377,11 @@ class PoolTable(DirectTable):
     @property
     def local_clock(self) -> Clock:
         return self._backend.clock
+
+    def _new_lock_queues(self) -> LockQueues:
+        backend = self._backend
+        is_polled = isinstance(backend, DatedListing)
+        return LockQueues(self, self.local_clock, is_direct=isinstance(backend, Served), is_polled=is_polled)
 
     def info(self) -> TableInfo:
         if (info := self.stored_info()).id:

@@ -313,6 +313,13 @@ class VariableIndex:
         for global_id, numbers in self._numbers(keys).items():
             self._change(global_id, partial(_included, list(numbers)))
 
+    def prune(self, global_id: str) -> None:
+        """Remove the versions of a variable that no manifest names."""
+        self._budget = MAX_PER_CALL
+        keys = self._unpinned(self.listed_keys([global_id]))
+        self._pool.delete_many(keys)
+        self.discard(keys)
+
     def discard(self, keys: Sequence[str]) -> None:
         """Remove the deleted versions among these keys from the index, and the index itself with the last one.
 

@@ -291,7 +291,7 @@ class Admin:
             time.sleep(timeouts.TICK)
             statuses = self._survey(timeouts.ANSWER)
         if _has_quorum(statuses):
-            self._client.request(protocol.SkipTo(ANY, revision_floor()))
+            self._client.request(protocol.SkipTo(ANY, revision_floor(), begins_history=True))
             return {"survivor": None, "revision": None, "rebuilt": []}
         answered = {
             status["id"]: (address, status)

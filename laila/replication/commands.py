@@ -165,10 +165,14 @@ class Expire(Record, frozen=True, tag=2):
 
 
 class Adjust(Record, frozen=True, tag=3):
-    """Raise the store's revision to at least this one, and record the `clock_error` of the table's header."""
+    """Raise the store's revision to at least this one, and record the `clock_error` of the table's header.
+
+    `begins_history` says that the store is new, or may have lost writes.
+    """
 
     revision: Revision = 0
     clock_error: Seconds | None = None
+    begins_history: bool = False
 
 
 Command = Commit | Expire | Adjust

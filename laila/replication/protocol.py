@@ -132,7 +132,8 @@ class AwaitRow(ReadRequest, frozen=True, tag="await_row"):
 class LabelChanges(ReadRequest, frozen=True, tag="label_changes"):
     """Reads the changes of the rows in a range of labels, from a revision and a key on; see member/label_changes.py.
 
-    Versions that have ended by the revision `since` are left out. None stands for the current one.
+    Versions that have ended by the revision `since` are left out. None stands for the current one. Without `values`,
+    the rows have only their keys and revisions.
     """
 
     start: Bound
@@ -140,6 +141,7 @@ class LabelChanges(ReadRequest, frozen=True, tag="label_changes"):
     since: Count | None
     revision: Count
     key: Bound
+    values: bool = True
 
 
 class AwaitLabels(ReadRequest, frozen=True, tag="await_labels"):
@@ -346,7 +348,10 @@ class Rebuild(Request, frozen=True, tag="rebuild"):
 
 
 class SkipTo(Request, frozen=True, tag="skip_to"):
+    """Appends an `Adjust`."""
+
     revision: Revision
+    begins_history: bool = False
 
 
 class HandOver(Request, frozen=True, tag="hand_over"):

@@ -194,6 +194,10 @@ class NodeTable(Table):
             return self._replicas.applications(space)
         return list(self._call(TableRequest("applications", self._pool, [space]), list[str])[0])
 
+    def entry_owners(self) -> list[str]:
+        """Return the applications that have entries in the pool. "" stands for the entries of none."""
+        return list(self._call(TableRequest("entry_owners", self._pool), list[str])[0])
+
     def close(self) -> None:
         self.end_waits()
         self._on_close()

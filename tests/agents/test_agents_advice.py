@@ -28,6 +28,7 @@ from laila.errors import (
     LimitExceeded,
     LockLost,
     StorageError,
+    TaskFailed,
     Unsigned,
     UntrustedSigner,
 )
@@ -129,7 +130,7 @@ def test_remove_a_failed_task_and_wait_longer(make: Make) -> None:
     worker = make("worker", max_attempts=1).start_heartbeat()
     assert worker.claim_task("task")
     worker.release_task("task", OSError("no input"))
-    with pytest.raises(DeadlineExceeded, match="given up.*no input") as raised:
+    with pytest.raises(TaskFailed, match="given up.*no input") as raised:
         worker.wait_result("task", 3600)
     assert main(shlex.split(str(raised.value).split("`")[1])[1:]) == 0
     assert worker.claim_task("task")

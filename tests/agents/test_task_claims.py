@@ -271,7 +271,8 @@ def test_only_errors_count_as_failed_attempts(
     ):
         assert agent.claim_task("task")
         raise KeyError("input")
-    assert other.tasks()[0]["failures"] == ["agent 'worker' reported KeyError('input')"]
+    (failure,) = other.tasks()[0]["failures"]
+    assert failure.startswith("agent 'worker' reported KeyError: 'input' (test_task_claims.py:")
     assert not other.claim_task("task")
 
 

@@ -5,6 +5,7 @@ In real time the expiry is an hour, so a worker that relied on its timers would 
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import gc
 import itertools
@@ -30,7 +31,7 @@ from laila.agents import RunSummary, signatures
 from laila.agents import worker as worker_module
 from laila.agents.agent import DEFAULT_EXPIRY
 from laila.agents.task_logs import VolumeTaskLogs
-from laila.errors import BadName, BadValue, Denied, StorageError
+from laila.errors import BadName, BadValue, Denied, StorageError, TaskFailed
 from laila.pools import Pool
 from laila.pools.table import ANY_VERSION, PoolTable
 from laila.system.clock import Clock
@@ -639,3 +640,19 @@ def test_a_single_new_name_is_claimed_without_a_look(agent_in: Make, monkeypatch
     monkeypatch.setattr(PoolTable, "status_bytes", status_bytes)
     assert agent_in("worker").run(work, names()) == RunSummary(4, 0, 0, 3)
     assert (list(surveys_before), surveys_before["second"]) == (["first", "second", "third"], 0)
+
+
+@pytest.mark.parametrize("storage", ["memory"], indirect=True)
+@pytest.mark.parametrize("kind", [asyncio.CancelledError, GeneratorExit, BaseException])
+def test_whatever_the_function_raises_is_a_failed_attempt(agent_in: Make, kind: type[BaseException]) -> None:
+    def work(task: str) -> None:
+        if task == "poison":
+            raise kind from FileNotFoundError(2, "No such file", "input.csv")
+
+    worker = agent_in("worker", max_attempts=1)
+    assert worker.run(work, ["poison", "next"]) == RunSummary(1, 1, 0, 1)
+    with pytest.raises(
+        TaskFailed, match=r"test_worker_loop.py:\d+, in work\); caused by .*input.csv"
+    ) as raised:
+        worker.wait_result("poison")
+    assert not raised.value.retryable

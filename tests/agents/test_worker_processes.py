@@ -14,10 +14,12 @@ from pathlib import Path
 import pytest
 
 from laila import DistributedAgent
+from laila.pools import SqlitePool
 from laila.tables.opening import open_pool, table_opener
 from tests.agents.support import WAIT_TIMEOUT, mounts, task_statuses
-from tests.peering.support import SECRET
+from tests.peering.support import SECRET, node
 from tests.support.forked import Forked
+from tests.support.lossy_proxy import LossyProxy
 from tests.support.waiting import wait_until
 from tests.tables.storages import POSTGRES, REDIS, S3, opened_storage
 
@@ -62,6 +64,30 @@ assert os.wait()[1] == 0
 assert [task["task_id"] for task in agent.tasks() if task["status"] == "running"] == ["parent"]
 assert not any(task["failures"] for task in agent.tasks()), agent.tasks()
 print(agent.publish_result("parent", {})["status"], *store.load("plan").texts)
+"""
+STUCK = """
+import asyncio, threading
+from concurrent.futures import ThreadPoolExecutor
+
+def native(task):
+    mutex, library = ctypes.create_string_buffer(64), ctypes.PyDLL(None)
+    library.pthread_mutex_lock(mutex)
+    print(flush=True)
+    library.pthread_mutex_lock(mutex)  # no signal interrupts this, and it keeps the GIL
+
+def after_asyncio(task):
+    async def handle_a_signal():
+        asyncio.get_running_loop().add_signal_handler(signal.SIGUSR1, print)
+
+    asyncio.run(handle_a_signal())
+    native(task)
+
+def threads(task):
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(lambda: (print(flush=True), threading.Event().wait())).result()
+
+with DistributedAgent("worker", storage, secret=secret, expiry=3600, max_attempts=1) as worker:
+    worker.run(FUNCTION, ["task"])
 """
 
 
@@ -127,7 +153,7 @@ def test_a_keeper_holds_no_files_is_replaced_and_ends_at_close(make: Make) -> No
     assert agent.claim_task("task")
     (first,) = own_keepers()
     assert os.getsid(first) != os.getsid(0)
-    assert len(list(Path(f"/proc/{first}/fd").iterdir())) == 4  # its three streams, and its worker's state
+    assert len(list(Path(f"/proc/{first}/fd").iterdir())) == 5  # three streams, its worker's state and events
     os.kill(first, signal.SIGKILL)
     wait_until(lambda: agent.heartbeat() or agent.claim_task("task") or own_keepers() - {first})
     agent.close()
@@ -157,3 +183,41 @@ def test_a_signal_closes_a_forked_worker_and_its_parent_exits_unclosed(storage: 
     command = [sys.executable, "-c", PROLOGUE + FORKS_AND_EXITS, storage, SECRET]
     done = subprocess.run(command, capture_output=True, text=True, timeout=WAIT_TIMEOUT, check=False)
     assert (done.stderr, done.stdout, done.returncode) == ("", "ok parent child\n", 0)
+
+
+@pytest.mark.thorough(but=["volume-after_asyncio", "nodes-threads"])
+@pytest.mark.parametrize("function", ["native", "threads", "after_asyncio"])
+@pytest.mark.parametrize("storage", ["volume", "nodes", POSTGRES, S3], indirect=True)
+def test_sigterm_frees_a_task_whose_function_cannot_end(make: Make, storage: str, function: str) -> None:
+    other = make("other", storage, secret=SECRET).start_heartbeat()
+    command = [sys.executable, "-c", PROLOGUE + STUCK.replace("FUNCTION", function), storage, SECRET]
+    with Forked(command, stdout=subprocess.PIPE) as worker, contextlib.ExitStack() as stack:
+        stack.callback(worker.kill)
+        assert worker.stdout.readline()
+        worker.terminate()
+        wait_until(lambda: task_statuses(other) == {"task": "open"})
+    assert other.tasks()[0]["failures"] == []
+    assert other.claim_task("task")
+
+
+def test_sigterm_ends_a_worker_whose_storage_is_silent(shared: Path) -> None:
+    program = """
+with DistributedAgent("worker", storage, secret=secret) as worker:
+    worker.run(lambda task: print(flush=True) or {"line": input()}, ["task"])
+"""
+    with node("node") as (policy, listener), LossyProxy(listener.port) as proxy:
+        policy.memory.extend(SqlitePool(shared.parent / "pool"), "cluster")
+        command = [
+            sys.executable,
+            "-c",
+            PROLOGUE + program,
+            f"laila://127.0.0.1:{proxy.port}/cluster",
+            SECRET,
+        ]
+        with Forked(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as worker:
+            assert worker.stdout.readline()
+            proxy.cut()
+            worker.stdin.write(b"now publish\n")
+            worker.stdin.flush()
+            worker.terminate()
+            assert worker.wait(20) == 143  # a call would wait for 30 s

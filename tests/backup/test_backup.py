@@ -254,7 +254,8 @@ def test_the_histories_of_a_variable_are_merged(opened: Open, on_conflict: Any, 
         variable = variable.evolve(step)
     new.restore(old.dump(), on_conflict)
     assert laila.remember("counter", pool=new.pool).data == current
-    assert len(new.pool.index.candidates(variable.global_id)) == 4
+    # An overwrite stores the backup's value once more, as the highest version.
+    assert len(new.pool.index.candidates(variable.global_id)) == (5 if on_conflict == "overwrite" else 4)
     laila.forget(variable.global_id, pool=new.pool).wait()
     assert new.pool.count() == 0
 

@@ -299,3 +299,55 @@ def test_what_is_too_large_for_a_node_is_named_and_the_rest_is_saved(
     assert (summary["artifacts"], summary["tasks"], sorted(summary["missing"])) == (2, 2, ["b", "tasks/b"])
     assert "max_body" in summary["missing"]["b"]
     assert file.exists()
+
+
+def test_entries_that_nodes_do_not_export_make_a_backup_incomplete(tmp_path: Path, file: Path) -> None:
+    with CombinedSite(tmp_path, "nodes") as site, site.machine("operator"):
+        fill(site)
+        with laila.connect(site.address) as cluster:
+            cluster.update("visits", lambda count: count + 1, default=0)
+        assert (site.back_up(file), site.back_up(file, "--without-entries")) == (1, 0)
+
+
+def test_a_name_that_a_directory_cannot_hold_is_named(tmp_path: Path, file: Path, capsys: Output) -> None:
+    with CombinedSite(tmp_path, "sqlite", "old") as old, old.machine("operator"):
+        fill(old)
+        with old.open() as store:
+            store.create("agent_states", "text")
+        assert old.back_up(file) == 0
+    with CombinedSite(tmp_path, "directory", "new") as new, new.machine("operator"):
+        assert new.restore(file, "--json") == 1
+        assert list(last_json(capsys)["unfit"]) == ["agent_states"]
+        assert new.texts() == ["9"]
+
+
+def test_an_overwrite_names_nicknames_and_releases_the_newer_members_of_a_manifest(
+    tmp_path: Path, file: Path, capsys: Output
+) -> None:
+    def save(value: str) -> laila.Entry:
+        leaf = laila.constant(value)
+        laila.memorize(laila.Manifest({"weights": leaf}, nickname="model"), pool=site.jobs).wait()
+        return leaf
+
+    with CombinedSite(tmp_path, "sqlite") as site, site.machine("operator"):
+        good = save("good")
+        assert site.back_up(file) == 0
+        bad = save("bad")
+        assert site.restore(file) == 1
+        assert "model" in capsys.readouterr().err
+        assert site.restore(file, "--overwrite") == 0
+        assert laila.exists([good.global_id, bad.global_id], pool=site.jobs).data == [True, False]
+
+
+def test_an_overwrite_resets_a_variable_that_only_a_manifest_has_stored(
+    tmp_path: Path, file: Path, capsys: Output
+) -> None:
+    weights = laila.variable("good", nickname="weights")
+    with CombinedSite(tmp_path, "sqlite") as site, site.machine("operator"):
+        laila.memorize(laila.Manifest({"w": weights}, nickname="model"), pool=site.jobs).wait()
+        assert site.back_up(file) == 0
+        laila.memorize(laila.Manifest({"w": weights.evolve("bad")}, nickname="model"), pool=site.jobs).wait()
+        assert site.restore(file) == 1
+        assert "weights" in capsys.readouterr().err
+        assert site.restore(file, "--overwrite") == 0
+        assert laila.remember("weights", evolution=-1, pool=site.jobs).data == "good"

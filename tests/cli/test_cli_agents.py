@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import re
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -192,8 +193,8 @@ def test_tasks_are_listed_and_removed(tmp_path: Path) -> None:
         while shop.first.claim_task("poison"):
             shop.first.release_task("poison", ValueError("bad input"))
         lines = [" ".join(line.split()) for line in shop.run("agents").splitlines()]
-        assert f"held running worker-1 {os.getpid()} 0 -" in lines
-        assert "poison failed - - 5 agent 'worker-1' reported ValueError('bad input')" in lines
+        assert any(re.fullmatch(f"held running worker-1 {os.getpid()} .+ ago 0 -", line) for line in lines)
+        assert "poison failed - - - 5 agent 'worker-1' reported ValueError: bad input" in lines
         assert lines[-1] == "tasks: 1 failed, 1 finished, 1 open, 1 running"
         remove = ("agents", "--remove", "finished", "--remove", "expired")
         assert shop.run(*remove, "--older-than", "2h").splitlines() == [

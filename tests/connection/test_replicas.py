@@ -12,7 +12,7 @@ import pytest
 
 import laila
 from laila import Connection, constant
-from laila.errors import BadConfig, HistoryCompacted
+from laila.errors import BadConfig, BadValue, HistoryCompacted
 from laila.system.identity import Identity
 from tests.node.replicated_nodes import (
     Balancer,
@@ -138,3 +138,15 @@ def test_commands_take_the_address_and_the_key_of_the_client(nodes: Nodes) -> No
         run(nodes, "backup", "restored", *options)
         with shop.lock("nightly"):
             run(nodes, "lock", "nightly", "--timeout", "0", "--ttl", "20", *options, "--", "true", code=75)
+
+
+def test_a_watch_can_yield_names_without_values(nodes: Nodes, cluster: list[Running]) -> None:
+    with connect(nodes, cluster[0].address, "names") as shop:
+        shop.memorize(constant(bytes(1 << 20), nickname="jobs/1")).wait()
+        watch = shop.watch(prefix="jobs/", values=False, timeout=60)
+        job = next(watch)
+        assert (job.nickname, job.removed) == ("jobs/1", False)
+        with pytest.raises(BadValue, match="values=False"):
+            _ = job.data
+        shop.forget("jobs/1").wait()
+        assert next(watch).removed

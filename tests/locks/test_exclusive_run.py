@@ -16,6 +16,7 @@ from typing import Any
 import pytest
 from redis import Redis
 
+from laila import new_secret
 from laila.cli.main import main
 from laila.locks import connect
 from tests.locks.lock_conformance import SOON
@@ -133,6 +134,7 @@ class TestOneCopyAtATime:
     def test_children_that_the_command_leaves_behind_are_stopped(self, copies, directory):
         active, standby = copies.active_and_standby(directory)
         assert active.result("end\n") == (0, "")
+        active.wait_until_it_says("the processes that it left running were stopped")
         assert standby.result() == (0, "started\n")
 
     @pytest.mark.parametrize("victim", ["wrapper", "group", "guard"])
@@ -198,7 +200,7 @@ class TestWaiting:
             standby.wait_until_it_says("waiting for lock 'job'")
             standby.process.terminate()
             assert skipped.result() == (75, "")
-            assert standby.result() == (128 + signal.SIGTERM, "")
+            assert standby.result() == (-signal.SIGTERM, "")
 
 
 class TestPassingThrough:
@@ -217,6 +219,21 @@ class TestPassingThrough:
         assert process.wait(SOON) == 7
         assert main(["lock", "job", "--locks", directory, "--show"]) == 0
         assert capsys.readouterr().out == "job has no exclusive holder\n"
+
+    def test_every_signal_reaches_the_command_and_its_death_is_repeated(self, copies, directory):
+        numbers = (signal.SIGTTIN, signal.SIGTTOU, signal.SIGTSTP, signal.SIGPWR, signal.SIGRTMIN + 3)
+        program = (
+            f"import signal as s; numbers = {list(map(int, numbers))}; s.pthread_sigmask(s.SIG_BLOCK, numbers)\n"
+            "s.signal(s.SIGINT, s.SIG_DFL); print(flush=True)\n"
+            "while True: print(int(s.sigwait(numbers)), flush=True)"
+        )
+        process = copies.start(directory, f"exec {sys.executable} -c '{program}'").process
+        process.stdout.readline()
+        for number in numbers:
+            process.send_signal(number)
+            assert int(process.stdout.readline()) == number
+        process.send_signal(signal.SIGINT)
+        assert process.wait(SOON) == -signal.SIGINT
 
     def test_on_a_terminal_the_command_reads_and_gets_ctrl_c_once(self, directory):
         """SIGUSR1 takes the way of a forwarded SIGINT, so that would have arrived before it."""
@@ -247,7 +264,7 @@ class TestPassingThrough:
             process.send_signal(signal.SIGUSR1)
             assert process.stdout.readline() == "SIGUSR1\n"
             process.terminate()
-            assert process.wait(SOON) == 128 + signal.SIGTERM
+            assert process.wait(SOON) == -signal.SIGTERM
 
 
 @pytest.mark.parametrize(
@@ -256,14 +273,18 @@ class TestPassingThrough:
         ("job -- true", 2, "LAILA_LOCKS"),
         ("job --locks nowhere://x -- true", 2, "no lock service for the scheme"),
         ("job --locks redis://localhost --grace 6 -- true", 2, "a ttl of 30 s"),
+        ("job --locks laila://localhost:7400/cluster --grace 5 -- true", 2, "--ttl 15"),
         ("job --timeout -1 -- true", 2, "out of range"),
         ("job true", 2, "laila lock job -- true"),
         ("job --show -- true", 2, "takes no command"),
         ("job -- no-such-program", 127, "not found"),
     ],
 )
-def test_a_mistake_fails_at_once(arguments: str, code: int, message: str) -> None:
+def test_a_mistake_fails_at_once(arguments: str, code: int, message: str, tmp_path: Path) -> None:
     environment = {name: value for name, value in os.environ.items() if name != "LAILA_LOCKS"}
+    (tmp_path / "secret").touch(0o600)
+    (tmp_path / "secret").write_text(new_secret())
+    environment["LAILA_SECRET_FILE"] = str(tmp_path / "secret")
     done = forked.run([*LAILA_LOCK[:-1], *arguments.split()], env=environment, text=True, timeout=SOON)
     assert done.returncode == code
     assert message in done.stderr

@@ -10,12 +10,13 @@ from typing import Any
 
 import pytest
 
-from laila.errors import LockTimeout, LockUnavailable, Unreachable
+from laila.errors import LockTimeout, LockUnavailable, StorageError, Unreachable
 from laila.locks.leases import RENEWALS_PER_LEASE, VALID_FRACTION
 from laila.locks.lock_server import ServerSettings
 from laila.locks.table_lock import TableService
 from laila.pools import MemoryPool, lock_queues
 from laila.pools.table import ANY_VERSION, PoolTable
+from tests.agents.support import counted
 from tests.support.clock import ManualClock
 
 SETTINGS = ServerSettings(prefix="")
@@ -213,3 +214,73 @@ def test_a_damaged_queue_is_given_to_nobody_for_one_lease(
     assert hold.lost
     clock.advance(0.2)
     assert lock.acquire(0).token > hold.token
+
+
+def on_a_server(service: TableService) -> TableService:
+    service.table._lock_queues.is_direct = True
+    return service
+
+
+def test_direct_waiters_take_turns_behind_long_holds(connect: Connect, clock: ManualClock) -> None:
+    def take_turns(name: str, service: TableService) -> None:
+        for _ in range(2):
+            with service.lock("a").acquire():
+                order.append(name)
+                clock.sleep(1.6 * TTL)
+
+    order: list[str] = []
+    for name in "ABCDE":
+        clock.submit(partial(take_turns, name, on_a_server(connect())))
+        clock.advance(1)
+    clock.advance(17 * TTL)
+    assert "".join(order) == "ABCDEABCDE"
+
+
+def test_a_crowd_of_direct_waiters_leaves_the_row_to_its_holder(
+    connect: Connect, clock: ManualClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def take_a_turn(service: TableService) -> None:
+        service.lock("a").acquire().release()
+
+    hold = on_a_server(connect()).lock("a").acquire(0)
+    waiters = [clock.submit(partial(take_a_turn, on_a_server(connect()))) for _ in range(12)]
+    clock.advance(2 * TTL)
+    writes = counted(monkeypatch, PoolTable, "put")
+    clock.advance(TTL)
+    renewals = (1 + lock_queues.MAX_DIRECT_WAITERS) * (RENEWALS_PER_LEASE + 1)
+    assert 0 < writes.total() <= 2 * renewals  # the first attempt of each has an outdated version
+    assert not hold.lost
+    hold.release()
+    clock.advance(TTL)
+    assert [waiter.result(0) for waiter in waiters] == [None] * len(waiters)
+
+
+def test_the_rows_of_idle_locks_go_and_tokens_rise_although_the_clock_was_set_back(
+    connect: Connect, pool: MemoryPool, clock: ManualClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    planned: list[Callable[[], None]] = []
+    monkeypatch.setattr(lock_queues, "call_later", lambda _, call: planned.append(call))
+    service, dead = connect(), connect()
+    busy = service.lock("busy").acquire(0)
+    with service.lock("idle").acquire(0) as last:
+        dead.lock("abandoned").acquire(0)
+    cut_off(dead)
+    for _ in range(2):
+        clock.advance(lock_queues.SWEEP_INTERVAL)
+        planned.pop(0)()
+    clock.advance(1)
+    assert sorted(pool.table.names("locks")) == [".", "busy"]
+    assert not busy.lost
+    shift_table_clock(monkeypatch, clock, -3600)
+    assert connect().lock("idle").acquire(0).token > last.token
+
+
+def test_full_disks_make_a_lock_unavailable_so_that_a_standby_waits(
+    connect: Connect, clock: ManualClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def put(*_: object) -> None:
+        raise StorageError("the disk is full", reason="ENOSPC")
+
+    monkeypatch.setattr(PoolTable, "put", put)
+    with pytest.raises(LockUnavailable, match="full"):
+        clock.run(partial(connect().lock("a").acquire, 0))

@@ -16,15 +16,18 @@ import threading
 import weakref
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
+from laila.agents.sigterm import forward_sigterm, stop_forwarding
 from laila.system.clock import SYSTEM
 from laila.system.forks import connected, unlocked_in_child
 from laila.system.keyring import ReloadingKeyring
 
+T = TypeVar("T")
 log = logging.getLogger("laila.keeper")
 _PROGRAM = Path(__file__).with_name("program.py")
 _START_TIMEOUT = 60.0
+_TASK = b"\0"
 _NO_SIGPIPE = getattr(socket, "MSG_NOSIGNAL", 0)
 
 
@@ -33,6 +36,9 @@ class Keeper:
 
     It steps in after half of `expiry` seconds without a `report`, and gives up after `max_silence` seconds. Its
     failures are only logged, because most work needs no keeper.
+
+    Attributes:
+        release: A picklable function that frees a task. The keeper calls it if SIGTERM does not end `call_guarded`.
     """
 
     def __init__(self, expiry: float, max_silence: float) -> None:
@@ -43,20 +49,37 @@ class Keeper:
         self._is_ready = False
         self._failed_at = -math.inf
         self._report = b""
+        self.release: Callable[[str], object] | None = None
+        self._events: tuple[socket.socket, socket.socket] | None = None
+        """Datagrams for the keeper, and their receiving end. With that open here too, a write never fails."""
         connected.add(self)
 
     def report(self, renewed_at: float, renewal: Callable[[], object]) -> None:
         """Note a renewal that began at this monotonic time. `renewal` makes another one, and must be picklable."""
-        self._report = f"{renewed_at} {_pickled(renewal).hex()}\n".encode()
+        self._report = f"{renewed_at} {_pickled(renewal).hex()} {_pickled(self.release).hex()}\n".encode()
         if (channel := self._socket) is None or not self._is_ready:
             return
         try:
             with contextlib.suppress(BlockingIOError):
                 channel.sendall(self._report, _NO_SIGPIPE)
                 if errors := channel.recv(1 << 16).decode(errors="replace").splitlines():
-                    log.warning("a lease could not be renewed while this process was busy: %s", errors[0])
+                    log.warning("the keeper has failed while this process was busy: %s", errors[0])
         except OSError:  # it was killed, and the next `start` replaces it
             self.stop()
+
+    def call_guarded(self, task_id: str, function: Callable[[], T]) -> T:
+        """Call a task's function. If SIGTERM arrives and it does not end, the keeper frees the task."""
+        events = self._events
+        if events is None or not forward_sigterm(events[0].fileno()):
+            return function()
+        pid = os.getpid()
+        try:
+            _send(events[0], _TASK + task_id.encode())
+            return function()
+        finally:
+            if os.getpid() == pid:
+                stop_forwarding()
+                _send(events[0], _TASK)
 
     def start(self) -> None:
         """Start the process and wait until it is ready, unless it is running or there has been no report."""
@@ -84,6 +107,8 @@ class Keeper:
 
     def leave_to_parent(self) -> None:
         self._report = b""
+        self.release = None
+        self._events = None
         if self._socket is not None:
             self._socket.close()
             self._socket = None
@@ -92,6 +117,12 @@ class Keeper:
         self._is_ready = False
         if getattr(sys, "frozen", False) or not sys.executable:
             raise FileNotFoundError("this program has no Python executable")
+        if self._events is None:
+            self._events = socket.socketpair(type=socket.SOCK_DGRAM)
+            self._events[0].setblocking(False)
+            self._events[1].setblocking(True)
+            for end in self._events:
+                weakref.finalize(self, end.close)
         channel, other_end = socket.socketpair()
         self._socket = channel
         weakref.finalize(self, channel.close)
@@ -99,7 +130,7 @@ class Keeper:
             other_end.setblocking(True)  # whatever the default timeout is
             channel.settimeout(_START_TIMEOUT)
             channel.sendall(self._report)
-            self._spawn(other_end)
+            self._spawn(other_end, self._events[1])
         with channel.makefile("rb", buffering=0) as answers:
             pid = int(answers.readline())
         with contextlib.suppress(ChildProcessError):
@@ -109,7 +140,7 @@ class Keeper:
         channel.sendall(self._report, _NO_SIGPIPE)
         self._is_ready = True
 
-    def _spawn(self, channel: socket.socket) -> None:
+    def _spawn(self, channel: socket.socket, events: socket.socket) -> None:
         stat = Path("/proc/self/stat")
         arguments = (os.getpid(), stat.resolve() if stat.exists() else "", self._expiry, self._max_silence)
         import_path = os.pathsep.join(map(str, [*filter(None, sys.path), _PROGRAM.parents[3]]))
@@ -117,7 +148,8 @@ class Keeper:
         mask = signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
         try:
             subprocess.run(
-                [sys.executable, "-S", "-P", _PROGRAM, *map(str, arguments)],
+                [sys.executable, "-S", "-P", _PROGRAM, *map(str, arguments), str(events.fileno())],
+                pass_fds=[events.fileno()],
                 stdin=channel.fileno(),
                 stdout=subprocess.DEVNULL,
                 stderr=subprocess.DEVNULL,
@@ -137,9 +169,14 @@ class _Pickler(pickle.Pickler):
         return value.reduce_for_child() if isinstance(value, ReloadingKeyring) else NotImplemented
 
 
-def _pickled(renewal: Callable[[], object]) -> bytes:
+def _send(events: socket.socket, datagram: bytes) -> None:
+    with contextlib.suppress(OSError):  # the keeper is gone, and its queue is full
+        events.send(datagram)
+
+
+def _pickled(function: object) -> bytes:
     data = io.BytesIO()
-    _Pickler(data).dump(renewal)
+    _Pickler(data).dump(function)
     return data.getvalue()
 
 

@@ -1,7 +1,11 @@
 """The keeper process. It runs as a script, and imports almost nothing until its worker falls silent.
 
-Its standard input is a socket. The worker sends a line for each of its own renewals: the monotonic time, and a pickled
-function that renews the lease, in hex. The keeper sends its pid when it is ready, and then a line for each error.
+Its standard input is a socket. The worker sends a line for each of its own renewals: the monotonic time, and two
+pickled functions in hex, which renew the lease and free a task. The keeper sends its pid when it is ready, and then a
+line for each error.
+
+A second socket has datagrams: a null byte and the task's name when a function begins, and a null byte when it ends. Any
+other one between them says that the worker has got SIGTERM.
 """
 
 import _thread
@@ -15,6 +19,9 @@ _MIN_LAZY_EXPIRY = 20.0
 A shorter expiry may leave no time for imports, so the keeper renews once before it reports that it is ready.
 """
 _SOCKET = 0
+_TASK = b"\0"
+_GRACE = 0.2
+"""Seconds in which a function that SIGTERM has reached usually ends. Its worker then frees the task itself."""
 
 
 class Worker:
@@ -24,6 +31,8 @@ class Worker:
         self._pid = pid
         self._stat = os.open(stat_path, os.O_RDONLY) if stat_path else None  # immune to a reuse of the pid
         self._loaded = b""
+        self.releasing = _thread.allocate_lock()
+        """Held while a task is being freed. That goes on if the worker is killed meanwhile."""
         self._receive()
 
     def listen(self) -> None:
@@ -32,7 +41,37 @@ class Worker:
             while True:
                 self._receive()
         finally:
+            self.releasing.acquire()
             os._exit(0)
+
+    def follow_tasks(self, events: int) -> None:
+        """Free the task whose function goes on after SIGTERM."""
+        import select
+
+        task = b""
+        while True:
+            datagram = os.read(events, 4096)
+            if datagram.startswith(_TASK):
+                task = datagram.removeprefix(_TASK)
+            elif task:
+                with self.releasing:
+                    waiting = select.poll()
+                    waiting.register(events, select.POLLIN)
+                    while task and waiting.poll(_GRACE * 1000):
+                        if os.read(events, 4096).startswith(_TASK):
+                            task = b""
+                    if task:
+                        self._release(task.decode())
+                task = b""
+
+    def _release(self, task: str) -> None:
+        import pickle
+
+        try:
+            if release := pickle.loads(self._pickled_release):  # noqa: S301  # only the worker can send it
+                release(task)
+        except Exception as error:  # then the claim ends with its lease
+            os.write(_SOCKET, f"{error!r}\n".encode(errors="replace"))
 
     def state(self) -> bytes:
         """Return the letter that `ps` shows. Once the process is gone, return nothing or raise OSError."""
@@ -57,13 +96,15 @@ class Worker:
         return b""
 
     def _receive(self) -> None:
-        renewed_at, renewal = sys.stdin.readline().split()
+        renewed_at, renewal, release = sys.stdin.readline().split()
+        self._pickled_release = bytes.fromhex(release)
         self._renewal = bytes.fromhex(renewal)
         self.renewed_at = float(renewed_at)
 
 
-def keep(worker: Worker, expiry: float, max_silence: float) -> None:
+def keep(worker: Worker, expiry: float, max_silence: float, events: int) -> None:
     _thread.start_new_thread(worker.listen, ())
+    _thread.start_new_thread(worker.follow_tasks, (events,))
     error = worker.renew_lease() if expiry < _MIN_LAZY_EXPIRY else b""
     os.write(_SOCKET, b"%d\n%s" % (os.getpid(), error))
     # A child that native code has forked may keep the socket open after the worker's death.
@@ -75,11 +116,12 @@ def keep(worker: Worker, expiry: float, max_silence: float) -> None:
         if silence < max_silence and state not in (b"T", b"t") and (error := worker.renew_lease()):
             os.write(_SOCKET, error)
         time.sleep(expiry / 4)
+    worker.releasing.acquire()
 
 
 if __name__ == "__main__":
     try:
         if os.fork() == 0:  # so that `os.wait` in the worker does not wait for the keeper
-            keep(Worker(sys.argv[1], sys.argv[2]), float(sys.argv[3]), float(sys.argv[4]))
+            keep(Worker(sys.argv[1], sys.argv[2]), float(sys.argv[3]), float(sys.argv[4]), int(sys.argv[5]))
     finally:
         os._exit(0)

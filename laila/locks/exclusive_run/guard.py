@@ -7,10 +7,10 @@ message is a line of JSON:
     wrapper: {"command": ["./report.sh"], "grace": 2.0, ...}      a Job
     wrapper: {"lease_end": 5012.3}                                after each renewal; 0 when the lock is lost
     wrapper: {"signal": 15, "from_terminal": false}
-    guard:   {"exit_code": 143, "lock_lost": false}               an Outcome
+    guard:   {"exit_code": -15, "lock_lost": false, ...}          an Outcome
 
 With that lease and no further renewal, the descendants get SIGTERM at 5010.3 and SIGKILL at 5012.3, by `now`. They get
-the same two signals when the command has exited, and when the wrapper has died.
+the same two signals shortly after the command has exited, and when the wrapper has died.
 
 On Linux the guard is a subreaper: an orphan becomes its child, even after `setsid` or a double fork. So it has no
 descendants exactly when it has no children. Elsewhere it can only reach the command's process group.
@@ -39,6 +39,8 @@ NOT_EXECUTABLE = 126
 NOT_FOUND = 127
 """The exit codes of a shell for a command that it cannot run."""
 KEYBOARD_SIGNALS = (signal.SIGINT, signal.SIGQUIT)
+_LINGER = 0.2
+"""Seconds for which a descendant may outlive the command, as a `tee` on its output does."""
 _PR_SET_PDEATHSIG = 1
 _PR_SET_CHILD_SUBREAPER = 36
 _CLOCK = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
@@ -61,8 +63,11 @@ class Outcome(NamedTuple):
     """The guard's report, once the command and its descendants have ended."""
 
     exit_code: int
+    """The command's, or the negated number of the signal that ended it."""
     lock_lost: bool
     """Whether the command was stopped because the lock was lost, or about to be."""
+    left_processes: bool = False
+    """Whether the command exited by itself, and descendants had to be stopped."""
 
 
 def now() -> float:
@@ -113,12 +118,6 @@ def send_signal(pid: int, number: int) -> bool:
     return True
 
 
-def exit_code_of(status: int) -> int:
-    """Return a status of `waitpid` as a shell would: 128 plus the number of the signal, if one ended the process."""
-    code = os.waitstatus_to_exitcode(status)
-    return code if code >= 0 else 128 - code
-
-
 class Guard:
     """Runs one job. `channel` is the socket to the wrapper."""
 
@@ -134,6 +133,8 @@ class Guard:
         self._kill_at = math.inf
         """When the grace ends; infinite until the descendants have got SIGTERM."""
         self._exit_code: int | None = None
+        self._exited_at = math.inf
+        self._left_processes = False
         self._lock_lost = False
         self._wrapper_died = False
         self._wrapper_group = os.getpgrp()
@@ -171,7 +172,7 @@ class Guard:
             # The server would keep the lock for a wrapper that is paused, although nothing runs under it any more.
             with contextlib.suppress(OSError), socket.socket(fileno=self._connection) as connection:
                 connection.shutdown(socket.SHUT_RDWR)
-        return Outcome(self._exit_code or 0, self._lock_lost)
+        return Outcome(self._exit_code or 0, self._lock_lost, self._left_processes)
 
     # --- starting
 
@@ -206,7 +207,8 @@ class Guard:
             if not pid:
                 return True
             if pid == self._pid and self._exit_code is None:
-                self._exit_code = exit_code_of(status)
+                self._exit_code = os.waitstatus_to_exitcode(status)
+                self._exited_at = now()
 
     def _sleep(self, child_signals: int) -> None:
         """Sleep until a message comes, a child ends, the lock's connection closes, or the next signal is due."""
@@ -254,9 +256,11 @@ class Guard:
 
     def _stop_if_due(self) -> None:
         if self._kill_at == math.inf:
-            has_exited = self._exit_code is not None
-            self._lock_lost = not has_exited and now() >= self._lease_end - self._job.grace
-            if has_exited or self._lock_lost or self._wrapper_died:
+            is_lease_ending = now() >= self._lease_end - self._job.grace
+            has_lingered = now() >= self._exited_at + _LINGER
+            self._lock_lost = self._exit_code is None and is_lease_ending
+            if has_lingered or is_lease_ending or self._wrapper_died:
+                self._left_processes = has_lingered and (self._exit_code or 0) >= 0
                 self._kill_at = now() + self._job.grace
                 if now() < self._lease_end:
                     self._signal_descendants(signal.SIGTERM, signal.SIGCONT)

@@ -11,6 +11,7 @@ import json
 import math
 import os
 import queue
+import resource
 import signal
 import socket
 import sys
@@ -30,10 +31,12 @@ GRACE_WITHOUT_LEASE = 2.0
 """The default grace in seconds for a lock that has no `ttl` to derive it from."""
 RETRY_DELAY = 1.0
 """Seconds between a standby's attempts while the lock service is unavailable."""
-STOP_SIGNALS = (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM)
-"""The signals that end the wait for the lock."""
-FORWARDED_SIGNALS = (*STOP_SIGNALS, signal.SIGUSR1, signal.SIGUSR2, signal.SIGALRM, signal.SIGWINCH)
-_TERMINAL_SIGNALS = (*KEYBOARD_SIGNALS, signal.SIGWINCH)
+_FAULTS = {signal.SIGBUS, signal.SIGFPE, signal.SIGILL, signal.SIGSEGV, signal.SIGSYS, signal.SIGTRAP}
+FORWARDED_SIGNALS = signal.valid_signals() - _FAULTS - {signal.SIGKILL, signal.SIGSTOP, signal.SIGCHLD}
+_JOB_CONTROL = {signal.SIGTSTP, signal.SIGTTIN, signal.SIGTTOU}
+_FATAL_SIGNALS = FORWARDED_SIGNALS - _JOB_CONTROL - {signal.SIGCONT, signal.SIGURG, signal.SIGWINCH}
+"""Those that end a process by default, and so end the wait for the lock."""
+_TERMINAL_SIGNALS = (*KEYBOARD_SIGNALS, *_JOB_CONTROL, signal.SIGWINCH)
 """The signals that a terminal sends to its whole foreground group."""
 _SI_KERNEL = 0x80
 
@@ -49,13 +52,14 @@ class Wrapper:
     def __init__(self, notify: Callable[[str], None]) -> None:
         self._notify = notify
         self._was_told_to_stop = False
+        self._is_supervising = False
         self._events: queue.SimpleQueue[ReceivedSignal | Hold | BaseException] = queue.SimpleQueue()
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # if it were ignored, no child could be waited for
-        collected = {*FORWARDED_SIGNALS, signal.SIGCHLD}
+        collected: set[int] = {*FORWARDED_SIGNALS, signal.SIGCHLD}
         signal.pthread_sigmask(signal.SIG_BLOCK, collected)
         threading.Thread(target=self._collect, args=(collected,), name="laila-signals", daemon=True).start()
 
-    def _collect(self, numbers: set[signal.Signals]) -> None:
+    def _collect(self, numbers: set[int]) -> None:
         while True:
             if hasattr(signal, "sigwaitinfo"):
                 details = signal.sigwaitinfo(numbers)
@@ -64,14 +68,16 @@ class Wrapper:
             else:  # macOS does not name the sender
                 number = signal.sigwait(numbers)
                 from_terminal = _is_in_foreground()
-            if number in STOP_SIGNALS and signal.getsignal(number) != signal.SIG_IGN:
+            if _is_fatal(number):
                 self._was_told_to_stop = True
+            if number in _JOB_CONTROL and (from_terminal or not self._is_supervising):
+                _take_default_action(number)  # the shell waits until this process has stopped too
             self._events.put(ReceivedSignal(number, from_terminal and number in _TERMINAL_SIGNALS))
 
     def run(self, lock: Lock, command: Sequence[str], timeout: float | None, grace: float | None) -> int:
         """Run `command` while holding `lock`, and return its exit code. The caller then closes the lock's service.
 
-        A signal that ends the wait for the lock gives 128 plus its number.
+        If a signal has ended the command or the wait for the lock, the result is its negated number; see `end_like`.
 
         Args:
             lock: The lock.
@@ -105,8 +111,11 @@ class Wrapper:
                 return self._supervise(lock, event, command, grace)
             if isinstance(event, BaseException):
                 raise event
-            if event.number in STOP_SIGNALS and signal.getsignal(event.number) != signal.SIG_IGN:
-                return 128 + event.number
+            if _is_fatal(event.number):
+                return -event.number
+            with contextlib.suppress(ChildProcessError):  # the first process of a container adopts orphans
+                while os.waitpid(-1, os.WNOHANG)[0]:
+                    pass
 
     def _acquire(self, standby: Standby) -> None:
         try:
@@ -115,6 +124,7 @@ class Wrapper:
             self._events.put(error)
 
     def _supervise(self, lock: Lock, hold: Hold, command: Sequence[str], grace: float) -> int:
+        self._is_supervising = True
         guard.adopt_orphans()
         unrelated = set(guard.descendants())  # such as those of a shell that has exec'd this program
         descriptor = hold._descriptor()
@@ -139,6 +149,11 @@ class Wrapper:
             raise LockLost(
                 f"lock {lock.name!r} was lost or could not be renewed in time, so {command[0]} was stopped; start it "
                 "again to wait for the lock"
+            )
+        if outcome.left_processes:
+            self._notify(
+                f"{command[0]} has exited, so the processes that it left running were stopped; run a daemon in the "
+                "foreground"
             )
         return outcome.exit_code
 
@@ -222,6 +237,31 @@ class Standby:
                 f"lock {self._lock.name!r} was granted so slowly that its lease had almost ended; try again, or use a "
                 "larger ttl"
             )
+
+
+def end_like(exit_code: int) -> int:
+    """End this process by the signal that has ended its command, if one has. Otherwise return the exit code to use.
+
+    A shell goes on with its script after Ctrl-C, unless its child has died of that signal.
+    """
+    if exit_code >= 0:
+        return exit_code
+    sys.stdout.flush()
+    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))  # it could replace the command's core file
+    if -exit_code != signal.SIGKILL:
+        signal.signal(-exit_code, signal.SIG_DFL)
+    _take_default_action(-exit_code)
+    return 128 - exit_code  # no signal of its own ends the first process of a container
+
+
+def _is_fatal(number: int) -> bool:
+    return number in _FATAL_SIGNALS and signal.getsignal(number) != signal.SIG_IGN
+
+
+def _take_default_action(number: int) -> None:
+    mask = signal.pthread_sigmask(signal.SIG_UNBLOCK, [number])
+    signal.raise_signal(number)
+    signal.pthread_sigmask(signal.SIG_SETMASK, mask)
 
 
 def _lease_end(hold: Hold) -> float:

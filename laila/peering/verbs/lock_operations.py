@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any, cast
 
 import msgspec
 
@@ -14,7 +14,7 @@ from laila.pools.lock_queue import MAX_CALLS, NAMED_LOCKS, LockAnswers, LockCall
 
 if TYPE_CHECKING:
     from laila.pools.base import Pool
-    from laila.pools.table import Table
+    from laila.pools.table import DirectTable, Table
 
 _Calls = Annotated[list[LockCall], msgspec.Meta(min_length=1, max_length=MAX_CALLS)]
 
@@ -58,7 +58,7 @@ class LockPoll(LongPoll):
         if self.done:
             return
         try:
-            submission = table.submit_lock_calls(self._calls, self._answered)
+            submission = cast("DirectTable", table).serve_lock_calls(self._calls, self._answered)
         except LailaError as error:
             self.end(error)
         else:

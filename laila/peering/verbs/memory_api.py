@@ -433,6 +433,7 @@ class MemoryApi(HtmlRepr, ABC):
         after: str | None = None,
         timeout: float | None = None,
         resync: bool = False,
+        values: bool = True,
         **target: Unpack[Target],
     ) -> Iterator[Entry]:
         """Yield an entry as soon as it exists, and then each new version. The iterator raises like `wait_for`.
@@ -467,9 +468,11 @@ class MemoryApi(HtmlRepr, ABC):
             timeout: Stop after this many seconds without a new version. By default the iterator never stops.
             resync: With `prefix`, where the watch would raise HistoryCompacted, as after a restore, yield the entries
                 that differ from those it has yielded, and go on. The versions in between are skipped.
+            values: With `prefix`, False yields entries that have only `global_id`, `nickname`, `version` and `removed`.
+                Nodes then send no values.
             **target: `pool` and `policy`, as for `remember`.
         """
-        return watching(self._watching(key, nickname, prefix, after, timeout, resync, target), after)
+        return watching(self._watching(key, nickname, prefix, after, timeout, resync, values, target), after)
 
     def watch_async(
         self,
@@ -480,10 +483,13 @@ class MemoryApi(HtmlRepr, ABC):
         after: str | None = None,
         timeout: float | None = None,
         resync: bool = False,
+        values: bool = True,
         **target: Unpack[Target],
     ) -> AsyncIterator[Entry]:
         """Yield the changes of an entry or a prefix as `watch` does, for `async for` in asyncio or trio."""
-        return watching_async(self._watching(key, nickname, prefix, after, timeout, resync, target), after)
+        return watching_async(
+            self._watching(key, nickname, prefix, after, timeout, resync, values, target), after
+        )
 
     def _updating(
         self,
@@ -508,11 +514,14 @@ class MemoryApi(HtmlRepr, ABC):
         after: str | None,
         timeout: float | None,
         resync: bool,
+        values: bool,
         target: Any,
     ) -> Callable[[str | None], Steps[Entry | None]]:
         """Check the arguments of a watch, and return its steps like `_waiting`."""
         if resync and (prefix is None or after is not None):
             raise BadValue("resync=True is for a watch with prefix= and without after=")
+        if not values and prefix is None:
+            raise BadValue("values=False is for a watch with prefix=")
         if prefix is None:
             return self._waiting(NEXT, key, nickname, after, timeout, target)
         from laila.peering.verbs.prefix_watch import (  # most programs do not need it
@@ -527,7 +536,7 @@ class MemoryApi(HtmlRepr, ABC):
         deadline_of(timeout)
         node, pool = self._target(target)
         send = partial(node._pinned()._send, pool, None, kind=PrefixFuture)
-        watcher = PrefixWatcher(send, str(prefix), after, timeout, resync)
+        watcher = PrefixWatcher(send, str(prefix), after, timeout, resync=resync, values=values)
         return lambda _: watcher.next_change()
 
     def _waiting(

@@ -27,8 +27,8 @@ from laila.peering.verbs.versioned_calls import Send, Steps, VersionedFuture, de
 from laila.peering.verbs.versioned_operations import PREFIX, VersionedRequest, chain_of
 from laila.peering.wire.messages import ServiceAnswer, join_records, split_records, unpack
 from laila.pools.backend import ChangePage, NamedChange, Transactional
-from laila.pools.entries import Entry, removal
-from laila.pools.prefix_view import view_of
+from laila.pools.entries import Entry, header_of, name_entry, name_record, removal
+from laila.pools.prefix_view import PrefixView, view_of
 from laila.pools.subscriptions import ANY_KEY
 from laila.system.buffers import MemoryReservation
 
@@ -105,6 +105,7 @@ class _PrefixOperation(RepeatedRead):
         self._after = request.version
         self._reading = reading
         self._cursor = request.cursor
+        self._values = request.values
         self._last_answer: PageAnswer | None = None
 
     def start(self) -> None:
@@ -133,7 +134,9 @@ class _HistoryOperation(_PrefixOperation):
         backend = self._pool.backend
         assert isinstance(backend, Transactional)
         is_last_read = self._subscription_has_ended
-        answer = self._read_page(partial(backend.changes_named, self._prefix, self._cursor, self._after))
+        answer = self._read_page(
+            partial(backend.changes_named, self._prefix, self._cursor, self._after, values=self._values)
+        )
         if answer is not None or is_last_read:
             return answer or self._unchanged()
         if not self._is_subscribed:  # the cursor tells of every later change, so none falls between the two
@@ -174,11 +177,17 @@ class _ViewOperation(_PrefixOperation):
     def _read(self) -> PageAnswer | None:
         leave_workers()  # a listing takes long, and the other watchers of the view wait for it
         view = view_of(self._pools, self._prefix)
-        answer = self._read_page(partial(view.read, self._cursor, scan=False))
+        answer = self._read_page(partial(self._read_view, view, scan=False))
         # A shorter poll ends the caller's watch, which must not leave out a write that nobody has reported.
         if answer is None and self.seconds < MAX_HOLD and time.monotonic() >= self._deadline:
-            return self._read_page(partial(view.read, self._cursor, scan=True))
+            return self._read_page(partial(self._read_view, view, scan=True))
         return answer
+
+    def _read_view(self, view: PrefixView, *, scan: bool) -> ChangePage:
+        page = view.read(self._cursor, scan=scan)
+        if self._values:
+            return page
+        return page._replace(changes=list(map(_without_value, page.changes)))
 
     def _next_pause(self) -> float:
         return view_of(self._pools, self._prefix).pause()
@@ -186,6 +195,12 @@ class _ViewOperation(_PrefixOperation):
     def _unsubscribe(self, _: object) -> None:
         for pool in self._pools:
             pool.changes.remove(ANY_KEY, self._wake)
+
+
+def _without_value(change: NamedChange) -> NamedChange:
+    if change.record is None:
+        return change
+    return change._replace(record=name_record(header_of(change.record)[1]))
 
 
 # ---- where the watcher is ----
@@ -230,11 +245,11 @@ class PrefixWatcher:
     """The state of one `watch(prefix=…)`."""
 
     def __init__(
-        self, send: Send, prefix: str, after: str | None, timeout: float | None, resync: bool
+        self, send: Send, prefix: str, after: str | None, timeout: float | None, *, resync: bool, values: bool
     ) -> None:
         self._send = send
         self._resync = resync
-        self._request = VersionedRequest(PREFIX, prefix, after).checked()
+        self._request = VersionedRequest(PREFIX, prefix, after, values=values).checked()
         self._timeout = timeout
         self._ready = deque[Entry]()
         self._seen: dict[str, _Seen] = {}
@@ -254,7 +269,7 @@ class PrefixWatcher:
             page: ChangePage = future.data
             self._request = self._request._replace(version=None, cursor=page.cursor)
             if page.exact and not self._resync:
-                self._ready.extend(map(_entry_of, page.changes))
+                self._ready.extend(map(self._entry_of, page.changes))
             else:
                 self._compare(page)
             if not self._ready and not page.more and time.monotonic() >= deadline:
@@ -270,7 +285,7 @@ class PrefixWatcher:
             if change.record is None:
                 self._note_removal(change.key)
             elif seen is None or seen.version != change.version:
-                entry = _entry_of(change)
+                entry = self._entry_of(change)
                 self._seen[change.key] = _Seen(change.version, entry.nickname)
                 self._ready.append(entry)
         while self._unconfirmed and not page.more:
@@ -280,8 +295,8 @@ class PrefixWatcher:
         if (seen := self._seen.pop(key, None)) is not None:
             self._ready.append(removal(key, f"{seen.version}-removed", seen.nickname))
 
-
-def _entry_of(change: NamedChange) -> Entry:
-    if change.record is None:
-        return removal(change.key, change.version, change.nickname)
-    return Entry.from_record(change.key, change.record)._at_version(change.version)
+    def _entry_of(self, change: NamedChange) -> Entry:
+        if change.record is None:
+            return removal(change.key, change.version, change.nickname)
+        build = Entry.from_record if self._request.values else name_entry
+        return build(change.key, change.record)._at_version(change.version)

@@ -10,11 +10,12 @@ from laila.errors import AccessDenied, BadValue, LailaError
 from laila.peering.verbs.long_poll import MAX_HOLD
 from laila.peering.verbs.repeated_read import RepeatedRead
 from laila.peering.wire.messages import ServiceAnswer
+from laila.pools.ids import is_entry, split_application_entry
 
 if TYPE_CHECKING:
     from laila.peering.verbs.keyed_executor import KeyedExecutor
     from laila.pools.base import Pool
-    from laila.pools.table import DirectTable, Table
+    from laila.pools.table import DirectTable
 
 TABLE_SERVICE = "laila/table"
 MAX_KEYS = 4096
@@ -29,6 +30,7 @@ _KEY_COUNTS = {
     "info": 0,
     "stored_info": 0,
     "time": 0,
+    "entry_owners": 0,
     "locks": 0,
     "names": 1,
     "applications": 1,
@@ -117,8 +119,9 @@ class TableRequest(NamedTuple):
         """Whether it asks only which pool this is, and nothing about its content."""
         return self.do in ("offer", "info", "stored_info")
 
-    def answer(self, table: Table, buffers: Sequence[Buffer]) -> ServiceAnswer:
-        """Make the call on a table. A "wait" is a `TableWait` instead, and "locks" a `LockPoll`."""
+    def answer(self, pool: Pool, buffers: Sequence[Buffer]) -> ServiceAnswer:
+        """Make the call on a pool's table. A "wait" is a `TableWait` instead, and "locks" a `LockPoll`."""
+        table = pool.table
         result: object = None
         values: list[Buffer] = []
         match self.do:
@@ -128,6 +131,9 @@ class TableRequest(NamedTuple):
                 result = list(table.stored_info())
             case "time":
                 result = table.time()
+            case "entry_owners":
+                keys = filter(is_entry, pool.backend.keys())
+                result = sorted({split_application_entry(key)[0] for key in keys})
             case "get" | "summaries":
                 rows = table.get(self.keys, values=self.do == "get")
                 result = [row and [row.version, row.summary, len(row.value) > 0] for row in rows]

@@ -62,6 +62,7 @@ class VersionedRequest(NamedTuple):
     references: Sequence[str] = ()
     missing_ok: bool = False
     cursor: bytes = b""
+    values: bool = True
 
     @classmethod
     def write(
@@ -99,6 +100,8 @@ class VersionedRequest(NamedTuple):
             return {**fields, "missing_ok": self.missing_ok}, ()
         if self.do == PREFIX:
             fields["cursor"] = self.cursor
+        if not self.values:
+            fields["values"] = False
         if self.do != WRITE:
             fields |= {"key": self.key, "version": self.version}
             return {**fields, "seconds": float(self.seconds)}, ()
@@ -119,7 +122,9 @@ class VersionedRequest(NamedTuple):
             } if seconds >= 0 and not buffers:
                 cursor = fields.get("cursor", b"")
                 if type(cursor) is bytes and len(cursor) <= MAX_CURSOR:
-                    return cls(do, key, version, min(seconds, MAX_HOLD), cursor=cursor).checked(), pool
+                    values = fields.get("values") is not False
+                    request = cls(do, key, version, min(seconds, MAX_HOLD), cursor=cursor, values=values)
+                    return request.checked(), pool
             case {
                 "do": "forget",
                 "pool": None | str() as pool,

@@ -39,10 +39,9 @@ def next_page(machine: StateMachine, request: LabelChanges) -> tuple[list[LabelC
     """
     table = machine.table
     since = table.header.revision if request.since is None else request.since
-    if since > table.header.revision:
-        return f"the store has not reached version {since}, so that is one of another store; watch again without after="
     first = Position(request.revision, request.key)
     try:
+        table.header.require_in_history(since)
         events = table.history.labelled(request.start, request.end, since, first, PAGE_ROWS + 1)
         current = _current_writes(machine, request, first)
         if current is None:
@@ -53,7 +52,9 @@ def next_page(machine: StateMachine, request: LabelChanges) -> tuple[list[LabelC
             if len(page) == PAGE_ROWS or size >= PAGE_BYTES:
                 return page, True
             row = None
-            if not event.removed:
+            if not event.removed and not request.values:
+                row = Row(event.key, event.revision, 0, b"")
+            elif not event.removed:
                 row = table.get(event.key) if event.id is None else table.history.row(event)
             page.append(LabelChange(event.key, event.revision, event.label, row and _bare(row)))
             size += ROW_OVERHEAD + 2 * len(event.key) + len(event.label) + (row.size if row else 0)

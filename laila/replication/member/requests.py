@@ -453,6 +453,8 @@ class Requests:
             if request.after is None:
                 return next((Change(key, row.revision, row) for key, row in rows.items() if row), None)
             try:
+                if not self._table.history.has_version(rows, request.after):
+                    self._table.header.require_in_history(request.after)
                 return self._table.history.next_change(rows, request.after)
             except HistoryCompacted as error:
                 return error.message
@@ -499,6 +501,13 @@ class Requests:
         return differs()
 
     async def _label_changes(self, reply: Reply, request: protocol.LabelChanges) -> tuple[int, Any]:
+        if request.since is not None:
+            self._member.lead()
+            await self._tasks.between_transactions()
+            page = label_changes.next_page(self._machine, request)
+            # These changes are committed and in order. Only the answer that there are none needs a quorum's word.
+            if isinstance(page, tuple) and page[0]:
+                return self._table.header.revision, page
         # What exists must not include rows that are due. A later expiry is a change like any other.
         scope = scope_of_labels(self._table, request.start, request.end) if request.since is None else ()
         await self._tasks.answer_of(lambda reply: self._member.lead().read(reply, scope, lambda: None))
@@ -524,7 +533,7 @@ class Requests:
         return await self._tasks.until(is_due, min(request.seconds, timeouts.LONG_POLL))
 
     def _skip_to(self, reply: Reply, request: protocol.SkipTo) -> None:
-        self._member.lead().skip_to(reply, request.revision)
+        self._member.lead().skip_to(reply, request.revision, begins_history=request.begins_history)
 
     def _reconfigure(self, reply: Reply, request: protocol.Reconfigure) -> None:
         self._check_addresses(member.address for member in request.members)
@@ -571,7 +580,7 @@ class Requests:
         self._member.exchange.excluded = ""
         self._member.exchange.superseded = False
         error = 0.0 if request.time is None else self._host.wall() - request.time
-        self._raft.found(membership, pack(Adjust(request.revision, bounded(error))))
+        self._raft.found(membership, pack(Adjust(request.revision, bounded(error), begins_history=True)))
         reply(None)
 
     def _reset(self, reply: Reply, request: protocol.Reset) -> None:

@@ -166,6 +166,12 @@ class StateMachine:
                 header.offset = max(header.offset, command.revision - index)
                 if command.clock_error is not None:
                     header.clock_error = command.clock_error
+                if command.begins_history:
+                    header.history_start = header.offset + index
+                    self.last_change = header.history_start  # wakes all watchers
+                    self._recent_floor = header.history_start
+                    self._recent.clear()
+                    self._recent_bytes = 0
         if entry.membership is None:
             header.applied = Applied(index, entry.term, *header.applied[2:])
         else:

@@ -119,6 +119,14 @@ class History:
         insert = "INSERT INTO history VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)"
         self._execute(insert, (*fields, row.label, next_label, value))
 
+    def has_version(self, rows: Mapping[bytes, Row | None], revision: int) -> bool:
+        """Return whether one of these keys is known to have been written at a revision. `rows` is as below."""
+        for key, current in rows.items():
+            oldest = self._execute(_NEXT + " LIMIT 1", (key, revision)).fetchone()
+            if (oldest and oldest[0] == revision) or (current and current.revision == revision):
+                return True
+        return False
+
     def next_change(self, rows: Mapping[bytes, Row | None], after: int) -> Change | None:
         """Return the first change of any of these keys after a revision. Raises HistoryCompacted.
 

@@ -18,6 +18,7 @@ from typing import Any
 
 import apsw
 
+from laila.errors import HistoryCompacted
 from laila.replication.commands import Row, pack, unpack
 from laila.replication.raft.log import Applied
 from laila.replication.raft.messages import membership_from_wire
@@ -93,6 +94,7 @@ class Header:
         session_floor: The highest revision at which a session that has expired was used.
         totals: The number and the size of the rows, by the first byte of their keys.
         clock_error: The seconds by which the clock of the only voter was ahead when it became the only one.
+        history_start: The revision at which the store was created, or last recovered.
     """
 
     applied: Applied = field(default_factory=Applied)
@@ -101,6 +103,7 @@ class Header:
     session_floor: int = 0
     totals: dict[bytes, tuple[int, int]] = field(default_factory=dict)
     clock_error: float = 0.0
+    history_start: int = 0
 
     @property
     def revision(self) -> int:
@@ -111,8 +114,17 @@ class Header:
         """The bytes of all values."""
         return sum(size for _, size in self.totals.values())
 
+    def require_in_history(self, revision: int) -> None:
+        """Raise HistoryCompacted if a watcher at this revision may have seen writes that the store does not have."""
+        if not self.history_start <= revision <= self.revision:
+            raise HistoryCompacted(
+                f"version {revision} is from another store, or from before a recovery or a restore, which may have "
+                "undone writes; watch again without after="
+            )
+
     def pack(self) -> bytes:
-        return pack((self.applied, self.offset, self.hash, self.session_floor, self.totals, self.clock_error))
+        numbers = self.offset, self.hash, self.session_floor
+        return pack((self.applied, *numbers, self.totals, self.clock_error, self.history_start))
 
     @classmethod
     def unpack(cls, data: bytes) -> Header:
