@@ -14,7 +14,7 @@ import psycopg
 import pytest
 
 from laila import DistributedAgent, ReplicatedStore, SharedArtifactStore
-from laila.errors import DeadlineExceeded, QuorumLost, RolledBack, UntrustedSigner
+from laila.errors import QuorumLost, RolledBack, TaskFailed, UntrustedSigner
 from laila.pools import FilesystemPool, MemoryPool, Pool, PostgresPool, RedisPool, S3Pool, SqlitePool
 from laila.pools.table import ANY_VERSION
 from laila.system.identity import Identity
@@ -150,7 +150,7 @@ def test_the_advice_for_a_failed_task_can_be_pasted(place: Place) -> None:
         agent.register()
         assert agent.claim_task("task")
         agent.release_task("task", error="no luck")
-        with pytest.raises(DeadlineExceeded, match="given up") as caught:
+        with pytest.raises(TaskFailed, match="given up") as caught:
             agent.wait_result("task")
         paste(caught.value)
         assert agent.claim_task("task")

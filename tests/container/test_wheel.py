@@ -119,9 +119,10 @@ def test_a_new_project_is_green_and_with_the_readmes_line_broken_red(user: User)
         "laila init green; laila init red; chmod -R o-rwx green/*.*", "new"
     )  # as in a clone under umask 027
     assert len(list(user.home.glob("new/green/laila-cluster/*.whl"))) == 1, "the CI job installs it"
-    good, bad = re.findall(r"change `(.*?)` to `(.*?)`", (user.home / "new/red/README.md").read_text())[0]
+    readme = (user.home / "new/red/README.md").read_text()
+    bad, good = re.findall(r"add the line `(.*?)` after `(.*?)`", readme)[0]
     service = user.home / "new/red/tickets.py"
-    service.write_text(service.read_text().replace(good, bad))
+    service.write_text(service.read_text().replace(good, f"{good}\n{bad}"))
 
     result = user.run("pytest -n 2 --assert=plain --import-mode=importlib -rA", "new", code=1)
     assert "PASSED green/test_tickets.py" in result.stdout, result.stdout

@@ -74,10 +74,10 @@ def test_both_names_of_replicas_with_a_node_down(nodes: Nodes, monkeypatch: pyte
     assert f"as in {replicas}" in run(nodes, "replicas", "status", "--store", pool, code=2)
     verdicts = run(nodes, "replicas", "verify", "plan", "--json", "--store", f"{replicas}/shop", code=1)
     assert [row["valid"] for row in json.loads(verdicts)["names"]["plan"].values()].count(True) == 2
-    for address, notes in ((replicas, 0), (pool, 1)):
+    for address in (replicas, pool):
         made = json.loads(run(nodes, "backup", "create", f"{nodes.folder}/", "--json", "--store", address))
         assert made["artifacts"] == 1
-        assert [note.endswith(f"--store {replicas}") for note in made["notes"]] == [True] * notes
+        assert not made["notes"] and not made["missing"]
 
 
 def work(address: str, result: str) -> None:

@@ -86,8 +86,9 @@ def release(node: Running) -> None:
 
 @pytest.mark.long
 def test_a_node_whose_disk_hangs_is_not_counted_on_and_fails_no_call(
-    nodes: Nodes, cluster: list[Running], client: Policy
+    nodes: Nodes, cluster: list[Running], client: Policy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    hide(cluster, monkeypatch)  # so that the first value meets the node's hung spool
     leader, follower, _ = cluster
     value = os.urandom(SPOOLED)
     with closing(Balancer(cluster)) as balancer, connect(nodes, balancer.address) as peer:
