@@ -571,9 +571,8 @@ class PoolNodes:
             listed = replace(self.address, name=replica).members()
             self._replicas = RemoteTransport(sorted(set(listed)), self._policy, self._secret)
             self._client = Client(self._replicas, min(_ROW_TIMEOUT, self._policy.limits.request_timeout))
-        self._replicas.follow(store)
-        if not self._replicas.has_leader and not serving[0].is_listed:
-            self._replicas.introduce(node_address(split_node(serving[0].address)[0], replica))
+        unlisted = None if serving[0].is_listed else node_address(split_node(serving[0].address)[0], replica)
+        self._replicas.follow(store, unlisted)
         now = SYSTEM.now()
         if self._replicas.has_leader or len(serving) > 1 or len(self._listed) > 1:
             self._led_at = now

@@ -282,11 +282,8 @@ def test_every_exception_but_ctrl_c_counts_as_a_failed_attempt(
 ) -> None:
     with pytest.raises(type(error)), holder:
         raise error
-    expected = (
-        []
-        if isinstance(error, KeyboardInterrupt)
-        else [f"agent 'holder' reported {type(error).__name__}: {error}"]
-    )
+    reported = f"agent 'holder' reported {type(error).__name__}: {error}"
+    expected = [] if isinstance(error, KeyboardInterrupt) else [reported]
     assert [failure.partition(" (")[0] for failure in other.tasks()[0]["failures"]] == expected
 
 

@@ -77,7 +77,7 @@ def test_both_names_of_replicas_with_a_node_down(nodes: Nodes, monkeypatch: pyte
     for address in (replicas, pool):
         made = json.loads(run(nodes, "backup", "create", f"{nodes.folder}/", "--json", "--store", address))
         assert made["artifacts"] == 1
-        assert not made["notes"] and not made["missing"]
+        assert (made["notes"], made["missing"]) == ([], {})
 
 
 def work(address: str, result: str) -> None:
