@@ -254,7 +254,7 @@ class Connection(MemoryApi, TableSource, Closable):
             session = Session(self._pool, self.timeout)
         else:
             assert self._keyring is not None
-            known = self._last_nodes and self._last_nodes.view
+            known = None if self._last_nodes is None else self._last_nodes.view
             session = NodesSession(self._nodes_address, self._keyring, self._identity, self.timeout, known)
             self._last_nodes = session.nodes
         connected.add(session)

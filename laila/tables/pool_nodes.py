@@ -574,7 +574,8 @@ class PoolNodes:
         unlisted = None if serving[0].is_listed else node_address(split_node(serving[0].address)[0], replica)
         self._replicas.follow(store, unlisted)
         now = SYSTEM.now()
-        if self._replicas.has_leader or len(serving) > 1 or len(self._listed) > 1:
+        is_led = self._replicas.has_leader and not self._replicas.is_stale
+        if is_led or len(serving) > 1 or len(self._listed) > 1:
             self._led_at = now
         elif now > self._led_at + _MAX_LEADERLESS:
             self._led_at = now

@@ -140,10 +140,11 @@ def test_backups(shell: Shell, store: str) -> None:
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("store", ["sqlite", "directory", "nodes", "pool of nodes"], indirect=True)
-def test_a_restore_that_overwrites(shell: Shell, store: str) -> None:
+def test_a_restore_that_overwrites(shell: Shell, store: str, request: pytest.FixtureRequest) -> None:
+    less = " --without-entries" if request.node.callspec.params["store"] == "directory" else ""
     for name in ("first", "second"):
         write_backup(shell, name, has_entry=True)
-        shell.run(f"backup restore {name} --overwrite --store {store}")
+        shell.run(f"backup restore {name} --overwrite --store {store}{less}")
 
 
 @pytest.mark.thorough

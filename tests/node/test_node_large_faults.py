@@ -86,9 +86,8 @@ def release(node: Running) -> None:
 
 @pytest.mark.long
 def test_a_node_whose_disk_hangs_is_not_counted_on_and_fails_no_call(
-    nodes: Nodes, cluster: list[Running], client: Policy, monkeypatch: pytest.MonkeyPatch
+    nodes: Nodes, cluster: list[Running], client: Policy
 ) -> None:
-    hide(cluster, monkeypatch)  # so that the first value meets the node's hung spool
     leader, follower, _ = cluster
     value = os.urandom(SPOOLED)
     with closing(Balancer(cluster)) as balancer, connect(nodes, balancer.address) as peer:
@@ -100,10 +99,27 @@ def test_a_node_whose_disk_hangs_is_not_counted_on_and_fails_no_call(
 
     direct = client.peers[client.add_peer(leader.address, nodes.secret)]
     wait_until(lambda: direct.exists(nickname="spooled").exception is None, "its client to find the leader")
+    first = direct.memorize(constant(value, nickname="first")).exception  # it finds that the spool hangs
+    assert first is None or (first.reason, first.executed) == ("hung", "no")
     direct.memorize(constant(value[::-1], nickname="in memory")).wait()
     assert direct.remember(nickname="spooled").data == value
     release(leader)
     leader.ready()
+
+
+@pytest.mark.thorough
+@pytest.mark.long
+def test_a_client_behind_a_balancer_leaves_a_leader_whose_disk_hangs(
+    nodes: Nodes, cluster: list[Running], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    hide(cluster, monkeypatch)
+    with closing(Balancer(cluster)) as balancer, connect(nodes, balancer.address) as connection:
+        connection.memorize(constant(1, nickname="before")).wait()
+        hold(cluster[0])
+        try:
+            connection.memorize(constant(2, nickname="after")).wait()
+        finally:
+            release(cluster[0])
 
 
 @pytest.mark.parametrize("victim", [0, pytest.param(1, marks=pytest.mark.thorough)])
