@@ -124,27 +124,34 @@ def write_backup(shell: Shell, name: str, *, has_entry: bool) -> None:
     shell.run(f"backup create {name} --store {name}-replica,")
 
 
+@pytest.fixture
+def entries(request: pytest.FixtureRequest) -> str:
+    """The option of a restore into a `store` that takes no entries."""
+    return (
+        "--without-entries" if request.node.callspec.params["store"] in ("directory", "pool of nodes") else ""
+    )
+
+
 @pytest.mark.thorough(but=["sqlite"])
 @pytest.mark.parametrize(
     "store",
     ["sqlite", "filesystem", "directory", "replica", "nodes", "pool of nodes", "postgres", "redis", "s3"],
     indirect=True,
 )
-def test_backups(shell: Shell, store: str) -> None:
+def test_backups(shell: Shell, store: str, entries: str) -> None:
     fixed = 32 << 20 if store.startswith(("s3:", "redis:")) else 0  # for a part of an upload, or a slice
     write_backup(shell, "first", has_entry=THOROUGH)
-    shell.run(f"backup restore - --store {store}", stdin="first", fixed=fixed)
+    shell.run(f"backup restore - --store {store} {entries}", stdin="first", fixed=fixed)
     shell.run(f"backup create - --store {store}", fixed=fixed).rename(shell.folder / "copy")
     assert json.loads(shell.run("backup verify - --json", stdin="copy").read_text())["bytes"] > SIZE
 
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("store", ["sqlite", "directory", "nodes", "pool of nodes"], indirect=True)
-def test_a_restore_that_overwrites(shell: Shell, store: str, request: pytest.FixtureRequest) -> None:
-    less = " --without-entries" if request.node.callspec.params["store"] == "directory" else ""
+def test_a_restore_that_overwrites(shell: Shell, store: str, entries: str) -> None:
     for name in ("first", "second"):
         write_backup(shell, name, has_entry=True)
-        shell.run(f"backup restore {name} --overwrite --store {store}{less}")
+        shell.run(f"backup restore {name} --overwrite --store {store} {entries}")
 
 
 @pytest.mark.thorough
