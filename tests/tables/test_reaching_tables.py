@@ -256,10 +256,12 @@ def test_a_table_does_not_depend_on_the_credential_of_an_earlier_one() -> None:
         with opened(credential(SECRET, Role.READ)) as reader, opened(SECRET) as writer:
             assert writer.put("tasks/a", None)
             assert reader.names("tasks") == ["a"]
+            earlier = policy.peers[node.global_id].link
             accepted.replace([new, SECRET])
             with opened(new) as reopened:
+                assert reopened.names("tasks") == ["a"]
                 accepted.replace([new])
-                wait_until(lambda: node.communication.stats.refused)
+                wait_until(lambda: getattr(policy.peers.get(node.global_id), "link", None) is not earlier)
                 assert reopened.put("tasks/b", None)
 
 
