@@ -208,7 +208,7 @@ STAND_INS = (
     StandIn(
         "Peers that access rules allow by their ids",
         "The lab's clients have new ids.",
-        "What the rules deny to them is not checked.",
+        "The check skips the calls that the rules deny to them.",
         _denied_access,
     ),
     StandIn(
