@@ -13,6 +13,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+import psutil
 import pytest
 from redis import Redis
 
@@ -265,6 +266,54 @@ class TestPassingThrough:
             assert process.stdout.readline() == "SIGUSR1\n"
             process.terminate()
             assert process.wait(SOON) == -signal.SIGTERM
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="a PID namespace needs root")
+class TestAsFirstProcess:
+    """The first process of a PID namespace adopts orphans, and gets only the signals that it asks for."""
+
+    @contextlib.contextmanager
+    def first_process(
+        self, directory: str, script: str
+    ) -> Iterator[tuple[subprocess.Popen[str], psutil.Process]]:
+        namespace = ["unshare", "--pid", "--kill-child", "--mount-proc"]
+        command = [*namespace, *LAILA_LOCK, "--locks", directory, "--", "sh", "-c", script]
+        with subprocess.Popen(
+            command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
+        ) as process:
+            try:
+                process.stdout.readline()
+                [wrapper] = psutil.Process(process.pid).children()
+                yield process, wrapper
+            finally:
+                process.kill()
+
+    def assert_orphan_is_reaped(self, wrapper: psutil.Process) -> None:
+        before = wrapper.children()
+        # As with `docker exec`, the process comes from outside, so its orphan goes to the first process.
+        enter = ["nsenter", "--pid", "--target", str(wrapper.pid)]
+        subprocess.run(
+            [*enter, "sh", "-c", "sleep 600 &"], stdout=subprocess.DEVNULL, timeout=SOON, check=True
+        )
+        [orphan] = set(wrapper.children()) - set(before)
+        orphan.kill()
+        wait_until(lambda: not orphan.is_running(), "the orphan to be reaped")
+
+    def test_a_standby_reaps_orphans_and_ends_on_sigterm(self, directory):
+        with (
+            connect(directory) as service,
+            service.lock("job"),
+            self.first_process(directory, "echo started") as (process, wrapper),
+        ):
+            self.assert_orphan_is_reaped(wrapper)
+            wrapper.terminate()
+            assert (process.communicate(timeout=SOON)[0], process.returncode) == ("", 128 + signal.SIGTERM)
+
+    def test_the_active_copy_reaps_orphans_and_forwards_sigterm(self, directory):
+        with self.first_process(directory, "echo started; exec sleep 600") as (process, wrapper):
+            self.assert_orphan_is_reaped(wrapper)
+            wrapper.terminate()
+            assert process.wait(SOON) == 128 + signal.SIGTERM
 
 
 @pytest.mark.parametrize(
