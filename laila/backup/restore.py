@@ -3,17 +3,15 @@
 An artifact that the store does not have gets the very bytes of the backup, with their version number and signatures.
 One that it has is never rolled back: to overwrite it, the backup's content becomes its next version.
 
-Nor is a variable: if the target has later versions, the backup's value is stored once more, after them.
+Nor is a variable: if the target has later versions, the backup's value is stored once more, after them. A version that
+a manifest names by its number is never changed or removed, unless the backup replaces that manifest too.
 
 A finished task conflicts only with another result. An unfinished one never replaces what the target knows about it.
 """
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Iterator
-from dataclasses import dataclass, field
-from typing import Literal
 
 import msgspec
 
@@ -33,52 +31,16 @@ from laila.backup.archive import (
     no_progress,
 )
 from laila.backup.batches import batches
+from laila.backup.entry_restore import EntryRestore
 from laila.backup.site import Site
+from laila.backup.tally import OnConflict, RestoreReport, Tally
 from laila.backup.task_records import IntactRecord, TaskRecords
-from laila.codec import Encoded
 from laila.errors import ArtifactError, Busy, ConditionFailed, UntrustedSigner
-from laila.pools import manifest_index
-from laila.pools.base import Pool
-from laila.pools.entries import header_of, with_evolution
-from laila.pools.ids import (
-    APPLICATION_ENTRY,
-    EVOLUTION,
-    INDEX,
-    NAMED_ID,
-    NAMED_VERSION,
-    application_entry,
-    is_entry,
-    selects,
-    split_application_entry,
-    split_reference,
-)
 from laila.stores import rows
-from laila.system.buffers import same
 from laila.system.clock import SYSTEM
 from laila.system.keyring import Keyring
-from laila.system.name_rules import is_application_name
 
-OnConflict = Literal["fail", "keep", "overwrite"]
 _MAX_ATTEMPTS = 100
-
-
-@dataclass(slots=True)
-class RestoreReport:
-    """The number of names of a backup, by what became of them.
-
-    Attributes:
-        unchanged: The target had the backup's version already.
-        kept: It had another version, and still has.
-        skipped: Entries, if the target cannot take them, or they were not asked for.
-        unfit: The artifacts and tasks that the target cannot hold under their names, each with the reason.
-    """
-
-    restored: int = 0
-    unchanged: int = 0
-    kept: int = 0
-    overwritten: int = 0
-    skipped: int = 0
-    unfit: dict[str, str] = field(default_factory=dict)
 
 
 def restore_backup(
@@ -93,32 +55,33 @@ def restore_backup(
     """Write a backup into a site whose programs have this `trust`. After an error of its storage, repeat the call.
 
     Raises:
-        ConditionFailed: The site has other versions of some names, and `on_conflict` is "fail". Nothing was written.
+        ConditionFailed: The site has other versions of some names, and `on_conflict` is "fail"; or overwriting them
+            would break a manifest. Nothing was written.
         UntrustedSigner: The site belongs to another secret; or there is none, and the backup's writers are not trusted.
         Denied: The site belongs to a cluster, and this process cannot sign for that.
     """
-    tally = _Tally(backup, on_conflict, progress)
-    whole = _Restore(site, backup, "", trust, tally)
-    parts = [whole]
+    tally = Tally(backup, on_conflict, progress)
+    parts = [_Restore(site, backup, "", trust, tally)]
     for application in filter(None, backup.artifact_digests):
         parts.append(_Restore(site.application(application), backup, application, trust, tally))
     pool = site.pool if entries else None
-    if pool is not None:
-        whole.compare_entries(pool)
+    entry_restore = None if pool is None else EntryRestore(pool, backup, tally)
+    conflicts = set() if entry_restore is None else entry_restore.compare()
     for part in parts:
         part.compare_artifacts()
         part.compare_tasks()
+        conflicts.update(part.conflicts())
     if on_conflict == "fail":
-        _require_no_conflict(sorted({name for part in parts for name in part.conflicts()}))
+        _require_no_conflict(sorted(conflicts))
     for part in parts:
         part.certify_writers()
     site.skip_revisions(backup.summary.revision)
     for part in parts:
         part.write_artifacts()
-    if pool is not None:
-        whole.write_entries(pool)
-    else:
+    if entry_restore is None:
         tally.report.skipped = backup.summary.entries
+    else:
+        entry_restore.write()
     for part in parts:
         part.write_tasks()  # last, because a result may tell its reader to load something
     return tally.report
@@ -133,40 +96,11 @@ def _require_no_conflict(conflicts: list[str]) -> None:
         )
 
 
-class _Tally:
-    """Decides what becomes of each name of a backup, and counts that."""
-
-    def __init__(self, backup: VerifiedBackup, on_conflict: OnConflict, progress: OnProgress) -> None:
-        self.report = RestoreReport()
-        self.on_conflict = on_conflict
-        self._total = backup.summary.names
-        self._progress = progress
-        self._done = 0
-        self._bytes = 0
-
-    def takes(self, equal: bool | None, size: int) -> bool:
-        """Count a name, and return whether to write it. `equal` is None if the target does not have it."""
-        self._done += 1
-        self._bytes += size
-        self._progress(self._done, self._total, self._bytes)
-        if equal is None:
-            self.report.restored += 1
-            return True
-        if equal:
-            self.report.unchanged += 1
-            return False
-        if self.on_conflict == "keep":
-            self.report.kept += 1
-            return False
-        self.report.overwritten += 1
-        return True
-
-
 class _Restore:
-    """The restore of one application into its site, or with "" of the names that belong to none."""
+    """The restore of one application's artifacts and tasks into its site; with "", of those that belong to none."""
 
     def __init__(
-        self, site: Site, backup: VerifiedBackup, application: str, trust: TrustSet, tally: _Tally
+        self, site: Site, backup: VerifiedBackup, application: str, trust: TrustSet, tally: Tally
     ) -> None:
         self._site = site
         self._backup = backup
@@ -182,27 +116,10 @@ class _Restore:
         self._signatures = Signatures(trust)
         self._signatures.signer = site.keys.signer
         # The names that the target has, and whether with the backup's version.
-        self._entries: dict[str, bool] = {}
         self._artifacts: dict[str, bool] = {}
         self._tasks: dict[str, bool] = {}
-        self._nicknames: dict[tuple[str, str], str] = {}
-        """Those of the entries that differ, by `_owner_of`."""
         self._unusable: set[str] = set()
         """The artifacts to overwrite that are damaged or untrusted, so that no version can follow them."""
-
-    def compare_entries(self, pool: Pool) -> None:
-        for batch in self._entry_batches() if pool.count() else ():
-            for (key, record), stored in zip(
-                batch, pool.backend.read([key for key, _ in batch]), strict=True
-            ):
-                if stored is not None:
-                    self._entries[key] = same(stored, record)
-                if stored is not None and self._may_name_a_conflict(key) and (name := header_of(record)[1]):
-                    self._nicknames[_owner_of(key)] = name
-
-    def _may_name_a_conflict(self, key: str) -> bool:
-        """Return whether a record differs, or is a version: of a manifest's variable, only the index may differ."""
-        return not self._entries[key] or selects(split_application_entry(key)[1], EVOLUTION)
 
     def compare_artifacts(self) -> None:
         for name in self._digests.keys() & self._site.names():
@@ -241,11 +158,6 @@ class _Restore:
             for name, equal in compared.items():
                 if not equal:
                     yield backup_name(self._application, name)
-        for application, entry_id in self._differing_entries():
-            yield backup_name(application, self._nicknames.get((application, entry_id), entry_id))
-
-    def _differing_entries(self) -> set[tuple[str, str]]:
-        return {_owner_of(key) for key, equal in self._entries.items() if not equal}
 
     def certify_writers(self) -> None:
         _certify_writers(self._site, self._backup.summary.writers, self._trust)
@@ -279,50 +191,6 @@ class _Restore:
                 continue
             if not any(self._write_task(task_id, saved) for _ in range(_MAX_ATTEMPTS)):
                 raise Busy(f"agents keep changing task {task_id!r}; stop them, and run the restore again")
-
-    def write_entries(self, whole: Pool) -> None:
-        overwritten: dict[tuple[str, str], list[str]] = {}
-        if self._on_conflict == "overwrite":
-            overwritten = {owner: [] for owner in self._differing_entries()}
-        ids: dict[str, list[str]] = {}
-        for application, entry_id in overwritten:
-            ids.setdefault(application, []).append(entry_id)
-        with contextlib.ExitStack() as stack:
-            for application, names in ids.items():
-                stack.enter_context(manifest_index.replacing(_part_of(whole, application), names))
-            self._write_records(whole, overwritten)
-        for (application, entry_id), versions in overwritten.items():
-            _make_latest(_part_of(whole, application), entry_id, versions)
-
-    def _write_records(self, pool: Pool, versions: dict[tuple[str, str], list[str]]) -> None:
-        """Write the records of all entries, and add to `versions` those that the backup has of these variables."""
-        # Pins come first, so that an expired entry which a manifest keeps is not removed on arrival.
-        for pins in (True, False):
-            for batch in self._entry_batches(pins=pins):
-                for stored, _ in batch if versions else ():
-                    if selects(key := split_application_entry(stored)[1], EVOLUTION):
-                        versions.get(_owner_of(stored), []).append(key)
-                items = [
-                    (key, record)
-                    for key, record in batch
-                    if self._tally.takes(self._entries.get(key), record.nbytes)
-                ]
-                for application, own_items in _by_application(items).items():
-                    self._write_batch(pool, application, own_items)
-
-    def _write_batch(self, whole: Pool, application: str, items: list[tuple[str, Encoded]]) -> None:
-        """Write the entries of one application through its own pool, which keeps their indexes and their expiry."""
-
-        def compared(key: str) -> bool | None:
-            return self._entries.get(application_entry(application, key))
-
-        pool = _part_of(whole, application)
-        # Keeping or replacing an index would hide the other side's versions, so both are merged.
-        pool.index.include([key for key, _ in items if compared(split_reference(key)[0] + INDEX) is False])
-        pool.put_many([item for item in items if compared(item[0]) is None], replace=False)
-        pool.put_many(
-            [item for item in items if compared(item[0]) is not None and not item[0].endswith(INDEX)]
-        )
 
     def _additions(self) -> list[str]:
         """Return the artifacts that will get the backup's own file."""
@@ -363,64 +231,6 @@ class _Restore:
             tasks.release(task_id, [claim.lease], Failure())
         logs.sync(task_id)
         return True
-
-    def _entry_batches(self, *, pins: bool | None = None) -> Iterator[list[tuple[str, Encoded]]]:
-        def wanted(key: str) -> bool:
-            return is_entry(key) and pins in (
-                None,
-                split_reference(key.removesuffix(APPLICATION_ENTRY))[1].startswith((NAMED_ID, NAMED_VERSION)),
-            )
-
-        return batches((item, item[1].nbytes) for item in self._backup.entries(wanted))
-
-
-def _owner_of(stored: str) -> tuple[str, str]:
-    """Return the application and the id of the entry to which a record belongs, such as one of its versions."""
-    application, key = split_application_entry(stored)
-    if application and not is_application_name(application):
-        return "", stored
-    return application, split_reference(key)[0]
-
-
-def _part_of(whole: Pool, application: str) -> Pool:
-    return whole.application(application) if application else whole
-
-
-def _make_latest(pool: Pool, entry_id: str, restored: list[str]) -> None:
-    """Make an overwritten entry the highest version of its history, and the `restored` versions the most recent."""
-    if (highest := pool.index.latest(entry_id)) is None:
-        return
-    if not restored:  # it had no history at the time of the backup
-        pool.index.prune(entry_id)
-        return
-    head, version = pool.backend.read([entry_id, max(restored, key=_evolution_of)])
-    record = version if head is None else head  # a manifest stores only the version
-    if record is None:
-        return
-    with pool.index.storing(dict.fromkeys(restored, record)):
-        pass
-    if highest not in restored:
-        evolution = _evolution_of(highest) + 1
-        keys = [f"{entry_id}{EVOLUTION}{evolution}"]
-        if head is not None:
-            keys.append(entry_id)
-        manifest_index.store(pool, keys, [with_evolution(record, evolution)] * len(keys))
-
-
-def _evolution_of(key: str) -> int:
-    return int(key.rpartition("=")[2])
-
-
-def _by_application(items: list[tuple[str, Encoded]]) -> dict[str, list[tuple[str, Encoded]]]:
-    """Group entries by their application, each with the key that it has there."""
-    groups: dict[str, list[tuple[str, Encoded]]] = {}
-    for stored, record in items:
-        application, key = split_application_entry(stored)
-        if not is_application_name(application):  # no address leads to such a record
-            application = ""
-            key = stored
-        groups.setdefault(application, []).append((key, record))
-    return groups
 
 
 def _differ(saved: TaskRecords, stored: TaskRecords) -> bool:

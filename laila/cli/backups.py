@@ -26,9 +26,10 @@ from laila.backup.locations import (
     open_folder,
     prune,
 )
-from laila.backup.restore import OnConflict, restore_backup
+from laila.backup.restore import restore_backup
 from laila.backup.site import Site
 from laila.backup.table_site import ENTRIES, ReplicaSite, TableSite
+from laila.backup.tally import OnConflict
 from laila.backup.volume_site import APPLICATIONS, VolumeSite
 from laila.cli.command import command, group, option, timeout_option, trust_options
 from laila.cli.identity import IDENTITY_OPTION, command_policy

@@ -179,6 +179,19 @@ def check_storable(pool: Pool, key: str, record: Encoded) -> None:
     _refuse_other_content(pool, {key: record})
 
 
+def broken_by(pool: Pool, digests: Mapping[str, str | None]) -> list[tuple[str, str]]:
+    """Return the manifests that would break if these versions got these content digests, each with such a version.
+
+    A digest of None means that the version is removed.
+    """
+    versions = {str(pin_key(key)): key for key in digests}
+    pins = _read_lists(pool, list(versions))
+    broken = {pin for pin, pinned in pins.items() if pinned != [digests[versions[pin]]]}
+    if not broken:
+        return []
+    return sorted((_name(key), versions[pin]) for key, held in _lists(pool).items() for pin in broken & held)
+
+
 def is_manifest(pool: Pool, key: str) -> bool:
     """Whether a manifest was stored under this id, and has not been forgotten."""
     return any(pool.backend.find(list(_pointers([key]))))

@@ -21,8 +21,9 @@ from laila.artifacts import Signer, TrustSet
 from laila.backup import restore as restoring
 from laila.backup.archive import BackupReader, VerifiedBackup, no_progress
 from laila.backup.dump import Dump
-from laila.backup.restore import RestoreReport, restore_backup
+from laila.backup.restore import restore_backup
 from laila.backup.table_site import ReplicaSite, TableSite
+from laila.backup.tally import RestoreReport
 from laila.codec import Buffer
 from laila.errors import ConditionFailed, Corrupt, LailaError, QuorumLost, UntrustedSigner
 from laila.pools import Pool, SqlitePool

@@ -5,8 +5,9 @@ from __future__ import annotations
 import io
 import itertools
 import json
+import re
 import shutil
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
@@ -321,6 +322,22 @@ def test_a_name_that_a_directory_cannot_hold_is_named(tmp_path: Path, file: Path
         assert new.texts() == ["9"]
 
 
+def test_names_that_differ_only_in_case_are_named_on_a_volume_that_ignores_it(
+    tmp_path: Path, file: Path, capsys: Output, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with CombinedSite(tmp_path, "sqlite", "old") as old, old.machine("operator"):
+        with old.open() as store:
+            store.create("Plan", "text")
+            store.create("plan", "text")
+        assert old.back_up(file) == 0
+    exists = Path.exists
+    monkeypatch.setattr(Path, "exists", lambda path: path.name.startswith(".CASE") or exists(path))
+    with CombinedSite(tmp_path, "directory", "new") as new, new.machine("operator"):
+        assert new.restore(file, "--json") == 1
+        report = last_json(capsys)
+        assert (report["restored"], len(report["unfit"])) == (1, 1)
+
+
 def test_an_overwrite_names_nicknames_and_releases_the_newer_members_of_a_manifest(
     tmp_path: Path, file: Path, capsys: Output
 ) -> None:
@@ -351,3 +368,54 @@ def test_an_overwrite_resets_a_variable_that_only_a_manifest_has_stored(
         assert "weights" in capsys.readouterr().err
         assert site.restore(file, "--overwrite") == 0
         assert laila.remember("weights", evolution=-1, pool=site.jobs).data == "good"
+        assert site.restore(file) == 0
+
+
+@pytest.mark.parametrize("application", ["", "shop"])
+@pytest.mark.parametrize("kind", [laila.constant, laila.variable])
+def test_an_overwrite_never_breaks_a_later_manifest(
+    tmp_path: Path, file: Path, capsys: Output, kind: Callable[..., laila.Entry], application: str
+) -> None:
+    version = laila.resolve_global_id("weights", evolution=0)
+    with CombinedSite(tmp_path, "sqlite") as site, site.machine("operator"):
+        pool = site.jobs.application(application) if application else site.jobs
+        laila.memorize(kind("good", nickname="weights"), pool=pool).wait()
+        assert site.back_up(file) == 0
+        laila.memorize(laila.variable("later", nickname="weights"), pool=pool).wait()
+        laila.memorize(laila.Manifest({"w": version}, nickname="release"), pool=pool).wait()
+        assert site.restore(file, "--overwrite") == 1
+        assert re.search(r"manifest \S*release names version 0 of \S*weights", capsys.readouterr().err)
+        assert laila.remember(["weights", version], pool=pool).data == ["later", "later"]
+
+        laila.forget("release", pool=pool).wait()
+        assert site.restore(file, "--overwrite") == 0
+        assert laila.remember("weights", pool=pool).data == "good"
+        assert laila.exists("weights@evolution=-1", pool=pool).data == (kind is laila.variable)
+
+
+def test_an_overwrite_changes_a_version_together_with_the_manifest_that_names_it(
+    tmp_path: Path, file: Path
+) -> None:
+    version = laila.resolve_global_id("weights", evolution=0)
+    with CombinedSite(tmp_path, "sqlite") as site, site.machine("operator"):
+        for value in ("good", "bad"):
+            laila.forget("release", missing_ok=True, pool=site.jobs).wait()
+            laila.memorize(laila.variable(value, nickname="weights"), pool=site.jobs).wait()
+            laila.memorize(laila.Manifest({"w": version}, nickname="release"), pool=site.jobs).wait()
+            if value == "good":
+                assert site.back_up(file) == 0
+        assert site.restore(file, "--overwrite") == 0
+        assert laila.remember(["weights", version], pool=site.jobs).data == ["good", "good"]
+
+
+def test_repeating_an_overwrite_adds_no_version(tmp_path: Path, file: Path) -> None:
+    weights = laila.variable("good", nickname="weights")
+    with CombinedSite(tmp_path, "sqlite") as site, site.machine("operator"):
+        laila.memorize(weights, pool=site.jobs).wait()
+        assert site.back_up(file) == 0
+        laila.memorize(weights.evolve("bad"), pool=site.jobs).wait()
+        for _ in range(3):
+            assert site.restore(file, "--overwrite") == 0
+        latest = laila.remember("weights", evolution=-1, pool=site.jobs).result
+        assert (latest.data, latest.evolution) == ("good", 2)
+        assert site.restore(file) == 0

@@ -109,6 +109,10 @@ class Operations(RuleBasedStateMachine):
         assert command("backup", "restore", self.root / "backup", "--store", self.store, "--overwrite") == 0
         self.values |= self.in_backup or {}
         self.compare()
+        assert (
+            command("backup", "restore", self.root / "backup", "--store", self.store) == 0
+        )  # no conflict is left
+        self.compare()
 
     @precondition(lambda self: self.in_backup)
     @rule()
