@@ -9,7 +9,7 @@
 #
 # Build it with `docker build -f images/node/Dockerfile .` in a checkout.
 # The lab builds it on first use, and so does `laila lab image node`. The build context is the project: either its
-# sources, or what laila/selfcheck/images.py writes from the installed package.
+# sources, or what laila/promises/images.py writes from the installed package.
 #
 # Builds are reproducible, except for the layer that removes pip (docs/operate/images.md): bytecode has no timestamps,
 # and SETTLE sets the mtime of every added file to 1980-01-01, the earliest date that zip supports.

@@ -11,8 +11,8 @@
 `MyClient(node)` needs a method `invoke(op)` that returns `ok(value)`, `fail(reason)` or `unknown(reason)`.
 For operations and rules of your own, subclass `RuleBasedWorkload`. See docs/lab/testing.md.
 
-This package owns the pytest plugin, the testcontainers module and the loading of topologies. It may import every
-package but `cli`. Start reading at `plugin.py`, and then at `lab.py`.
+This package owns the pytest plugin and the testcontainers module. It may import every package but `cli`. Start reading
+at `plugin.py`, and then at `lab.py`.
 """
 
 from __future__ import annotations

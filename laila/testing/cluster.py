@@ -12,11 +12,11 @@ from laila.lab.drivers.client_connection import RemoteClient
 from laila.lab.run.client_programs import START_TIMEOUT
 from laila.lab.run.node import LabOfNode, Node
 from laila.lab.topology import Topology
+from laila.promises.commands import command, common_options
+from laila.promises.nodes import CLUSTER, common_stores, shared_pools
+from laila.promises.stateless.system import StatelessSystem
+from laila.promises.system import LailaSystem
 from laila.replication.addresses import NodesAddress
-from laila.selfcheck.commands import command, common_options
-from laila.selfcheck.nodes import CLUSTER, common_stores, shared_pools
-from laila.selfcheck.stateless.system import StatelessSystem
-from laila.selfcheck.system import LailaSystem
 from laila.tables.retrying_table import MAX_OUTAGE
 
 

@@ -25,9 +25,9 @@ from laila.errors import BadConfig, LabError
 from laila.lab.drivers.docker import engine
 from laila.lab.drivers.docker.endpoint import EngineEndpoint
 from laila.lab.drivers.docker.images import ImageBuilder
+from laila.promises.images import NODE
+from laila.promises.nodes import CLUSTER, DEFAULT_POOLS, STATE_DIR, STORE
 from laila.replication.pool import ReplicatedPool
-from laila.selfcheck.images import NODE
-from laila.selfcheck.nodes import CLUSTER, DEFAULT_POOLS, STATE_DIR, STORE
 from laila.stores.replicated.store import ReplicatedStore
 from laila.system.host_port import format_address
 from laila.system.secret import check_secret, new_secret

@@ -27,7 +27,7 @@ from laila.lab.run.steps import Step
 from laila.lab.run.system import system_of
 from laila.lab.topology import Topology
 from laila.lab.workloads.base import Workload
-from laila.testing import topologies
+from laila.promises import topologies
 from laila.testing.cluster import Cluster
 from laila.testing.result import TrialResult
 

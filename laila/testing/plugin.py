@@ -411,7 +411,7 @@ def _lab_marker(request: pytest.FixtureRequest) -> tuple[str, dict[str, Any]]:
         )
     if unknown := sorted(set(options) - {"driver", "nodes"}):
         _fail_setup(f"the lab marker has no argument {', '.join(unknown)}; it accepts driver and nodes")
-    from laila.testing.topologies import SUFFIXES  # pytest imports this plugin for every project
+    from laila.promises.topologies import SUFFIXES  # pytest imports this plugin for every project
 
     topology = str(args[0]) if args else "replicated"
     if topology.endswith(SUFFIXES):

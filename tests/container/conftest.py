@@ -9,7 +9,7 @@ import pytest
 
 from laila.lab.drivers.docker import engine as docker_engine
 from laila.lab.drivers.docker import fault_agents
-from laila.selfcheck.topologies import replicated
+from laila.promises.builtin_topologies import replicated
 from tests.container.requirements import need
 from tests.support.lab_home import lab_home  # noqa: F401  an autouse fixture
 

@@ -13,8 +13,8 @@ import pytest
 
 import laila
 from laila.lab.topology import Topology
-from laila.selfcheck.nodes import laila_node, peers_of
-from laila.selfcheck.topologies import replicated, shared_volume
+from laila.promises.builtin_topologies import replicated, shared_volume
+from laila.promises.nodes import laila_node, peers_of
 
 ROOT = Path(__file__).parents[2]
 FILES = {"replicated": replicated(), "shared-volume": shared_volume()}

@@ -21,10 +21,10 @@ import pytest
 import laila
 from laila.lab.drivers.compose import file as compose_file
 from laila.lab.drivers.compose.file import Table
-from laila.selfcheck.images import NODE
+from laila.promises import topologies
+from laila.promises.images import NODE
 from laila.system.authorities import credential
 from laila.system.keyring import Role
-from laila.testing import topologies
 from tests.support.effort import amount
 from tests.support.labs import lab
 
@@ -286,7 +286,7 @@ MISTAKES = {
 @pytest.mark.thorough(but=["own_volume", "other_user", "slow_application", "secret_in_an_image"])
 @pytest.mark.parametrize("edit", MISTAKES)
 def test_a_mistake_is_named_in_the_verdict(edit: Edit, tmp_path: Path) -> None:
-    """tests/selfcheck/test_deployment_steps.py checks secrets and replicas in every run, on edited inventories."""
+    """tests/promises/test_deployment_steps.py checks secrets and replicas in every run, on edited inventories."""
     name, verdict = MISTAKES[edit]
     code, output = check(name, edit, tmp_path)
     assert code == 1, output

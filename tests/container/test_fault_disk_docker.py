@@ -23,7 +23,7 @@ from laila.lab.faults.base import FaultContext
 from laila.lab.faults.probes import written
 from laila.lab.faults.schedule import FaultSpec
 from laila.lab.topology import Topology, VolumeSpec
-from laila.selfcheck.topologies import replicated, shared_volume
+from laila.promises.builtin_topologies import replicated, shared_volume
 from tests.support.fault_conformance import FaultConformance
 from tests.support.fault_holder import is_ready
 from tests.support.tiny_labs import tiny

@@ -11,7 +11,7 @@ from typing import Any, ClassVar
 import pytest
 
 from laila.lab.topology import Topology
-from laila.selfcheck.topologies import replicated
+from laila.promises.builtin_topologies import replicated
 from tests.support.compose_projects import need_engine
 from tests.support.fault_conformance import FaultConformance
 

@@ -17,7 +17,7 @@ from laila.errors import LabError
 from laila.lab.drivers.docker.engine import find_image
 from laila.lab.drivers.docker.images import BASE_VARIABLE, ImageBuilder
 from laila.lab.topology.image_recipe import ImageRecipe
-from laila.selfcheck.images import pip_secrets
+from laila.promises.images import pip_secrets
 
 pytestmark = pytest.mark.container
 FROM_BASE = "ARG BASE_IMAGE\nFROM $BASE_IMAGE\n"

@@ -19,7 +19,7 @@ from laila import Policy, constant
 from laila.peering.futures import Future
 from laila.peering.limits import MIB
 from laila.peering.peer import Peer
-from laila.selfcheck.topologies import replicated
+from laila.promises.builtin_topologies import replicated
 from tests.peering.support import SECRET
 from tests.support.waiting import wait_until
 

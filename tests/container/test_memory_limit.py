@@ -16,7 +16,7 @@ from laila import Limits, Policy, constant
 from laila.errors import LimitExceeded
 from laila.peering.limits import MIB
 from laila.peering.peer import Peer
-from laila.selfcheck.topologies import replicated
+from laila.promises.builtin_topologies import replicated
 from tests.peering.support import SECRET
 from tests.support.heavy_requests import heavy_requests, memorize
 from tests.support.waiting import wait_until

@@ -13,7 +13,7 @@ import pytest
 
 from laila.errors import LabError
 from laila.lab.drivers.docker import podman
-from laila.selfcheck.topologies import replicated
+from laila.promises.builtin_topologies import replicated
 from laila.testing import Lab
 from tests.support.compose_projects import IMAGE, write
 

@@ -1,7 +1,7 @@
 """The check of a shared volume across real containers, as a person runs it.
 
 On strict GlusterFS, and on sshfs, which must be shown for what it is. For other volumes see test_volumes.py, for the
-steps on a plain one tests/selfcheck/test_lab_shared_volume.py.
+steps on a plain one tests/promises/test_lab_shared_volume.py.
 """
 
 from __future__ import annotations
@@ -16,9 +16,9 @@ import pytest
 from laila.lab.checkers.locks import NOT_INCREASING, OVERLAP
 from laila.lab.run import trial_steps as trials
 from laila.lab.run.plan import Plan
-from laila.selfcheck.steps import FINAL_STEPS, READY, VOLUME_STEPS
-from laila.selfcheck.thresholds import NETWORKED
-from laila.selfcheck.topologies import shared_volume
+from laila.promises.builtin_topologies import shared_volume
+from laila.promises.steps import FINAL_STEPS, READY, VOLUME_STEPS
+from laila.promises.thresholds import NETWORKED
 from tests.support.effort import amount
 from tests.support.labs import run_check, typed
 

@@ -18,7 +18,7 @@ from laila.lab.drivers.base import NodeState
 from laila.lab.drivers.capabilities import Pausing
 from laila.lab.drivers.docker import containers
 from laila.lab.topology import NETWORK_KINDS
-from laila.selfcheck.topologies import shared_volume
+from laila.promises.builtin_topologies import shared_volume
 from laila.system.files.volume_verdict import BAD, SAFE, UNSAFE, VolumeVerdict
 from tests.support.waiting import wait_until
 

@@ -19,7 +19,7 @@ import pytest
 from laila.finder.campaign.saved_schedules import SavedSchedules
 from laila.lab.drivers.compose.builds import REPOSITORY
 from laila.lab.drivers.docker.images import ImageBuilder
-from laila.selfcheck.images import NODE
+from laila.promises.images import NODE
 from tests.support import pages
 from tests.support.pages import ROOT
 from tests.support.wheels import build_wheel, install

@@ -14,7 +14,7 @@ from laila.lab.drivers.base import Driver, NodeState
 from laila.lab.drivers.process_id import ProcessId
 from laila.locks.volumecheck import check
 from laila.locks.volumecheck.nodes import PROBE, NodeLink, step_error
-from laila.selfcheck.topologies import shared_volume
+from laila.promises.builtin_topologies import shared_volume
 from laila.system.files.volume_verdict import VolumeVerdict
 from laila.system.line_channel import JsonLineClient, Output
 from tests.support.effort import amount

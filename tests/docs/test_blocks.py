@@ -29,7 +29,7 @@ from laila.errors import BadConfig
 from laila.lab.history import read as saved_history
 from laila.lab.run.plan import Plan
 from laila.node import config
-from laila.testing import topologies
+from laila.promises import topologies
 from tests.support import forked, pages
 from tests.support.compose_projects import need_engine
 from tests.support.effort import THOROUGH

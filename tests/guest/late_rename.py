@@ -6,7 +6,7 @@ from dataclasses import replace
 from laila.lab.report.result import RunVerdict
 from laila.lab.run.lab import LabController
 from laila.lab.run.plan import RunOptions, plan_check
-from laila.selfcheck.file_server.system import file_server
+from laila.promises.file_server.system import file_server
 
 if __name__ == "__main__":
     topology, plan = plan_check(file_server(2, "nfs"))

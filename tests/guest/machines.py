@@ -14,7 +14,7 @@ from concurrent.futures import Future, ProcessPoolExecutor
 from pathlib import Path
 from typing import Any
 
-from laila.selfcheck.file_server.session import MACHINE
+from laila.promises.file_server.session import MACHINE
 from laila.system.concurrency import wait_until
 
 TIMEOUT = 240.0

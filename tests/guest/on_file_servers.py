@@ -31,7 +31,7 @@ from laila.locks import connect
 from laila.locks.writer_heartbeat import STALLED_AFTER
 from laila.maif import create_maif, load_maif
 from laila.pools import FilesystemPool, SqlitePool
-from laila.selfcheck.file_server.session import SERVER_KINDS
+from laila.promises.file_server.session import SERVER_KINDS
 from laila.stores.shared import SharedArtifactStore
 from laila.system.concurrency import wait_until
 from laila.system.files.mounts import mount_of

@@ -13,7 +13,7 @@ import pytest
 
 import laila
 import laila.locks
-from laila.selfcheck.chart import image_values
+from laila.promises.chart import image_values
 from laila.system.concurrency import wait_until
 from laila.system.files.shipped import CHART
 from laila.system.host_port import split_address

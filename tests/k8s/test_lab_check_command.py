@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from laila.selfcheck.chart import image_values
+from laila.promises.chart import image_values
 from laila.system.files.shipped import CHART
 from tests.k8s.drills.release import IMAGE, REPORTS
 from tests.support.labs import lab

@@ -22,7 +22,7 @@ from laila.lab.faults.schedule import schedule
 from laila.lab.run import fault_selection
 from laila.lab.run.lab import LabController
 from laila.lab.run.plan import Plan
-from laila.testing.topologies import load
+from laila.promises.topologies import load
 from tests.k8s.killed_lab import kill_lab, wait_for_watchdog
 from tests.support.fault_conformance import holding, made
 from tests.support.scheduling import CORDONS

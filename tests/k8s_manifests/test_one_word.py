@@ -8,9 +8,9 @@ from policies import config_of
 from rendering import ROOT, Manifests, quantity
 
 from laila.lab.topology import Topology
-from laila.selfcheck.nodes import laila_node
-from laila.selfcheck.system import UID
-from laila.selfcheck.topologies import replicated, shared_volume
+from laila.promises.builtin_topologies import replicated, shared_volume
+from laila.promises.nodes import laila_node
+from laila.promises.system import UID
 
 pytestmark = pytest.mark.real
 

@@ -29,8 +29,8 @@ from laila.lab.run.client import answer
 from laila.lab.topology import BESIDE, HERE, ClientSpec
 from laila.lab.workloads import protocol
 from laila.lab.workloads.base import Invocation
-from laila.selfcheck.topologies import replicated
-from laila.testing.topologies import load
+from laila.promises.builtin_topologies import replicated
+from laila.promises.topologies import load
 from tests.support.compose_projects import FOREIGN, ROOT, need_engine, new_run, redis_image
 from tests.support.waiting import wait_until
 

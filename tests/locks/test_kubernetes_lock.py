@@ -33,7 +33,7 @@ from laila.locks.kubernetes_queue import (
     version_of,
 )
 from laila.locks.lease_cache import LeaseCache
-from laila.selfcheck.clients.base import RequestRefused
+from laila.promises.clients.base import RequestRefused
 from tests.locks.kube_servers import NOBODY, ApiServer, Cluster, LeaseApi, server_class
 from tests.locks.lock_conformance import LONG_TTL, SOON, ExpiringLeases
 from tests.locks.locker import Locker
@@ -405,7 +405,7 @@ class TestKubernetesLock(ExpiringLeases, ServedLock):
 
     def test_the_lab_takes_such_locks(self, own):
         """Its program for locks (`laila lab client locks --set service=URL`) takes this address as any other."""
-        from laila.selfcheck.clients.volume import LocksClient
+        from laila.promises.clients.volume import LocksClient
 
         one, two = LocksClient({"service": own.at()}), LocksClient({"service": own.at()})
         with closing(one), closing(two):

@@ -17,9 +17,9 @@ from laila.errors import BadConfig
 from laila.macros.defaults import DefaultPolicy
 from laila.node.config import load
 from laila.node.pools import PoolConfig, default_max_bytes, open_pool
-from laila.selfcheck.steps.links import array_size
-from laila.selfcheck.thresholds import LailaThresholds
-from laila.selfcheck.topologies import replicated
+from laila.promises.builtin_topologies import replicated
+from laila.promises.steps.links import array_size
+from laila.promises.thresholds import LailaThresholds
 from tests.locks.servers import PASSWORD, RedisServer, started
 from tests.support.running_nodes import Nodes, laila
 from tests.support.waiting import wait_until

@@ -28,7 +28,7 @@ from laila.locks.volumecheck.probe_directory import open_volume
 from laila.macros.defaults import DefaultPolicy
 from laila.maif import create_maif
 from laila.pools import FilesystemPool, SqlitePool
-from laila.selfcheck.topologies import replicated
+from laila.promises.builtin_topologies import replicated
 from laila.stores.rollback_guard import HighWaterMark, RollbackGuard
 from laila.system import buffers
 from laila.system.clock import SYSTEM

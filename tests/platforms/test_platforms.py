@@ -22,7 +22,7 @@ from laila.lab.drivers.docker import engine, fault_agents
 from laila.lab.drivers.docker.endpoint import EngineEndpoint
 from laila.lab.drivers.process_id import ProcessId
 from laila.lab.topology.image_recipe import TAG
-from laila.selfcheck.topologies import replicated
+from laila.promises.builtin_topologies import replicated
 from tests.support.effort import amount
 
 pytestmark = [pytest.mark.real, pytest.mark.linux]

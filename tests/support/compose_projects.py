@@ -28,8 +28,8 @@ from laila.lab.drivers.docker import engine
 from laila.lab.drivers.docker.endpoint import EngineEndpoint
 from laila.lab.drivers.process_id import ProcessId
 from laila.lab.topology import Topology
-from laila.selfcheck.topologies import replicated
-from laila.testing.topologies import load
+from laila.promises.builtin_topologies import replicated
+from laila.promises.topologies import load
 
 ROOT = Path(__file__).parents[2]
 FOREIGN = Path(__file__).with_name("redis_project")

@@ -62,7 +62,7 @@ HELPERS = {
     r"-m laila\.cli\.main lab client ": (
         "laila.cli.lab.client",
         "numpy",
-        *(f"laila.selfcheck.clients.{name}" for name in ("files", "node", "replicas", "volume")),
+        *(f"laila.promises.clients.{name}" for name in ("files", "node", "replicas", "volume")),
     ),
     r"-m laila\.cli\.main volume probe |\S+/broken_agent\.py ": (
         "laila.cli.volume",

@@ -34,18 +34,18 @@ from laila.lab.run.plan import Plan, RunOptions, plan_check
 from laila.lab.run.progress import ProgressDisplay
 from laila.lab.run.steps import Step
 from laila.lab.topology import Topology
-from laila.selfcheck import commands
-from laila.selfcheck.nodes import PoolSpec, laila_node
-from laila.selfcheck.steps import FINAL_STEPS, PEERING, READY
-from laila.selfcheck.system import LailaSystem
-from laila.selfcheck.thresholds import LailaThresholds
-from laila.selfcheck.topologies import replicated
+from laila.promises import commands
+from laila.promises.builtin_topologies import replicated
+from laila.promises.nodes import PoolSpec, laila_node
+from laila.promises.steps import FINAL_STEPS, PEERING, READY
+from laila.promises.system import LailaSystem
+from laila.promises.thresholds import LailaThresholds
 from laila.system.line_channel import LineChannel
 from tests.support import forked
 
 IMPORTS = ("laila.cli.lab.check",)
 """What a forked controller of a lab needs."""
-MUTANTS = Path(__file__).parents[1] / "selfcheck" / "mutants"
+MUTANTS = Path(__file__).parents[1] / "promises" / "mutants"
 PEERING_CHECK = (*READY, *PEERING, *FINAL_STEPS)
 QUICK = LailaThresholds(
     load_pause=0.3,

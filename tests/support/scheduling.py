@@ -28,7 +28,7 @@ from tests.support.admission import Admission
 EARLY = (
     "tests/locks/",
     "tests/testing/",
-    "tests/selfcheck/",
+    "tests/promises/",
     "tests/docs/",
     "tests/codec/test_data_types.py",
     "tests/finder/races/test_in_process.py",

@@ -13,8 +13,8 @@ import pytest
 
 from laila.lab.run.trial import Trial
 from laila.lab.topology import Topology
-from laila.selfcheck.topologies import replicated
-from laila.testing import topologies
+from laila.promises import topologies
+from laila.promises.builtin_topologies import replicated
 
 NODE = Path(__file__).with_name("tiny_node.py")
 CLIENT = ["sh", "-c", 'exec "$PYTHON" -IS "$CLIENT"']

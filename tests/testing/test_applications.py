@@ -19,8 +19,9 @@ from laila.lab.drivers.docker.engine import connect
 from laila.lab.run import defects
 from laila.lab.run.lab import LabController
 from laila.lab.run.plan import Plan, RunOptions, plan_check
+from laila.promises import topologies
 from laila.system.concurrency import wait_until
-from laila.testing import Lab, RuleBasedWorkload, operation, topologies
+from laila.testing import Lab, RuleBasedWorkload, operation
 
 pytestmark = [pytest.mark.real, pytest.mark.container]
 

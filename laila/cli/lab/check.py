@@ -17,7 +17,7 @@ from laila.lab import drivers
 from laila.lab.faults.schedule import LONGEST
 from laila.lab.run.lab import LabController
 from laila.lab.run.plan import Plan, RunOptions, plan_check
-from laila.selfcheck.topologies import SHIPPED
+from laila.promises.builtin_topologies import SHIPPED
 
 
 def check(options: argparse.Namespace) -> int:

@@ -5,8 +5,8 @@ from __future__ import annotations
 import argparse
 
 from laila.errors import BadConfig
-from laila.selfcheck import clients
-from laila.selfcheck.clients.base import run
+from laila.promises import clients
+from laila.promises.clients.base import run
 
 
 def client(options: argparse.Namespace) -> int:

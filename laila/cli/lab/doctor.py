@@ -22,10 +22,10 @@ from laila.lab.drivers.process_id import ProcessId
 from laila.lab.drivers.ssh import connection
 from laila.lab.run.system import system_of
 from laila.lab.topology import Commands, ComposeSpec, KubernetesSpec, Source, Topology
-from laila.selfcheck.topologies import replicated
+from laila.promises import topologies
+from laila.promises.builtin_topologies import replicated
 from laila.system.display.formatting import table
 from laila.system.macos import IS_MACOS
-from laila.testing import topologies
 
 PROGRAMS: Mapping[str, str] = {
     "nsenter": "entering a container's namespaces (Debian: util-linux)",

@@ -10,7 +10,7 @@ from laila.errors import BadConfig
 from laila.lab.drivers.docker import engine
 from laila.lab.drivers.docker.fault_image import FAULTS
 from laila.lab.drivers.docker.images import ImageBuilder
-from laila.selfcheck.images import NODE, VOLUMES
+from laila.promises.images import NODE, VOLUMES
 
 RECIPES = {"node": NODE, "volumes": VOLUMES, "faults": FAULTS}
 

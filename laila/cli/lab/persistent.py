@@ -30,14 +30,14 @@ from laila.lab.faults.roles import Roles
 from laila.lab.faults.schedule import HOOK, LONGEST, FaultSpec
 from laila.lab.run import persistent_labs
 from laila.lab.run.signals import interruptible
-from laila.selfcheck import SYSTEM_NAME
+from laila.promises import SYSTEM_NAME
 from laila.system.display import terminal
 from laila.system.display.formatting import table
 
 
 def status(options: argparse.Namespace) -> None:
     run = persistent_labs.find(options.run_id)
-    from laila.selfcheck.status import node_status  # the other commands need no HTTP client
+    from laila.promises.status import node_status  # the other commands need no HTTP client
 
     runs_laila = run.topology.get("system") == SYSTEM_NAME
     with persistent_labs.attached(run) as driver:

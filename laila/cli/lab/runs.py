@@ -24,9 +24,9 @@ from laila.lab.run.plan import RunOptions
 from laila.lab.run.signals import interruptible
 from laila.lab.run.system import system_of
 from laila.lab.topology import ComposeSpec, KubernetesSpec, Topology
-from laila.selfcheck.topologies import shared_volume
+from laila.promises import topologies
+from laila.promises.builtin_topologies import shared_volume
 from laila.system.display.formatting import quantity
-from laila.testing import topologies
 
 
 def load_topology(arguments: NodeArguments) -> Topology:

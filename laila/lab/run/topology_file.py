@@ -63,11 +63,11 @@ _KEYS = (_keys_of(Topology) - {"source", "preparation"}) | _keys_of(SourceKeys)
 def load(file: str) -> Topology:
     """Read a TOML file that describes its system completely. Raises BadConfig.
 
-    `laila.testing.topologies.load` also handles built-in topologies and files that name a `system`.
+    `laila.promises.topologies.load` also handles built-in topologies and files that name a `system`.
     """
     table = parse(read(Path(file)), file)
     if "system" in table:
-        raise BadConfig(f"{file} names a system: load it with laila.testing.topologies.load")
+        raise BadConfig(f"{file} names a system: load it with laila.promises.topologies.load")
     return from_services(table, {} if table.get("nodes") else services_of(table), file)
 
 

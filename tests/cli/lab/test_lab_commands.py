@@ -33,8 +33,8 @@ from laila.lab.faults.requests.base import RequestFault
 from laila.lab.run import fault_selection, persistent_labs
 from laila.lab.run.plan import Plan
 from laila.lab.topology import Commands, ComposeSpec, HostSpec, NodeSpec, Topology
-from laila.selfcheck.status import node_status
-from laila.selfcheck.topologies import replicated, shared_volume
+from laila.promises.builtin_topologies import replicated, shared_volume
+from laila.promises.status import node_status
 from laila.testing.lab import Lab
 from tests.support.effort import slow_clients
 from tests.support.labs import (
@@ -354,7 +354,7 @@ def test_a_lab_that_stays_is_served_by_other_commands(monkeypatch: pytest.Monkey
     assert re.search(r"node1 +running +\S+ +node2, node3", lab("status").stdout)
     with persistent_labs.attached(persistent_labs.find(None)) as driver:
         with monkeypatch.context() as patch:  # no command is started while the pages answer
-            patch.setattr("laila.selfcheck.status.PAGE_TIMEOUT", 60.0)
+            patch.setattr("laila.promises.status.PAGE_TIMEOUT", 60.0)
             patch.setattr(type(driver), "exec", None)
             assert [node["peers"] for node in persistent_labs.view(driver, node_status)] == peers
         with monkeypatch.context() as patch:

@@ -18,9 +18,10 @@ from laila.lab.drivers.capabilities import Clients
 from laila.lab.drivers.client_connection import RemoteClient
 from laila.lab.history.read import read
 from laila.lab.report.run_folder import HISTORY
-from laila.selfcheck.chart import image_values
+from laila.promises import topologies
+from laila.promises.chart import image_values
 from laila.system.concurrency import wait_until
-from laila.testing import Lab, topologies
+from laila.testing import Lab
 from tests.k8s.drills.table import Row
 from tests.k8s.drills.writers import CALL_TIMEOUT, KINDS, Writers
 

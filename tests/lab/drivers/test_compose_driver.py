@@ -20,9 +20,9 @@ from laila.lab.drivers.docker import engine
 from laila.lab.drivers.docker.containers import copy_files
 from laila.lab.run import persistent_labs
 from laila.lab.run.system import system_of
-from laila.selfcheck.system import LailaSystem
-from laila.selfcheck.topologies import replicated, shared_volume
-from laila.testing.topologies import load
+from laila.promises.builtin_topologies import replicated, shared_volume
+from laila.promises.system import LailaSystem
+from laila.promises.topologies import load
 from tests.support.compose_projects import IMAGE, ROOT, need_engine, new_run, running, write
 from tests.support.driver_conformance import DriverConformance
 from tests.support.labs import collects, only, run_check
@@ -90,7 +90,7 @@ def test_the_same_check_as_everywhere(tmp_path: Path) -> None:
 @pytest.mark.thorough
 def test_volumes_that_a_check_adds_are_mounted_in_the_services() -> None:
     """One of a given size, and one that nobody may write, beside the one that the file says."""
-    from laila.selfcheck.system import READ_ONLY, SMALL
+    from laila.promises.system import READ_ONLY, SMALL
 
     shape = LailaSystem().for_check(shared_volume(2))
     driver = drivers.make(new_run(shape), shape)

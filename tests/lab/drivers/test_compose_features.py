@@ -13,8 +13,8 @@ from laila.lab.drivers.base import NodeState, unsupported_reason
 from laila.lab.drivers.capabilities import Packets
 from laila.lab.drivers.compose.driver import ComposeDriver
 from laila.lab.faults import probes
+from laila.promises.topologies import load
 from laila.testing import Lab
-from laila.testing.topologies import load
 from tests.support.compose_projects import need_engine, project, running, write
 from tests.support.waiting import wait_until
 

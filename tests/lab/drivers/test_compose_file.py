@@ -28,8 +28,8 @@ from laila.lab.drivers.compose.file import (
 )
 from laila.lab.drivers.compose.health import condition_met
 from laila.lab.run.topology_file import from_dict, node_name
-from laila.selfcheck.topologies import replicated
-from laila.testing.topologies import from_toml, load
+from laila.promises.builtin_topologies import replicated
+from laila.promises.topologies import from_toml, load
 
 LABELS = {"laila.lab.run": "R"}
 BRIDGE = {"com.docker.network.bridge.name": "br-of-all"}

@@ -17,9 +17,9 @@ from laila.lab.drivers.deployment import Storage
 from laila.lab.report.result import RunResult, RunVerdict
 from laila.lab.run.lab import LabController
 from laila.lab.run.plan import Plan, RunOptions, plan_check
+from laila.promises.topologies import load
 from laila.system.files.mounts import Mount
 from laila.system.files.volume_verdict import UNKNOWN
-from laila.testing.topologies import load
 from tests.support.compose_projects import IMAGE, need_engine, write
 from tests.support.lab_home import lab_home  # noqa: F401  an autouse fixture
 

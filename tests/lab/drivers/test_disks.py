@@ -271,7 +271,7 @@ def test_gc_removes_the_disks_of_a_killed_run(lab_home: Path, tmp_path: Path) ->
         "from dataclasses import replace\n"
         "from laila.lab import drivers\nfrom laila.lab.drivers import run_registry\n"
         "from laila.lab.drivers.process_id import ProcessId\n"
-        "from laila.selfcheck.topologies import replicated\n"
+        "from laila.promises.builtin_topologies import replicated\n"
         "shape = replace(replicated(2), state_mib=16)\n"
         "run = run_registry.Run(run_registry.new_run_id(), 'process', shape.to_dict(), 'check',"
         " ProcessId.of(os.getpid()))\n"

@@ -26,7 +26,7 @@ from laila.lab.drivers.docker import containers, endpoint, engine, podman
 from laila.lab.drivers.docker.endpoint import EngineEndpoint
 from laila.lab.run import persistent_labs
 from laila.lab.run.lab import register
-from laila.selfcheck.topologies import replicated
+from laila.promises.builtin_topologies import replicated
 from tests.support.compose_projects import ROOT, need_engine
 from tests.support.fake_engine import FakeEngine
 

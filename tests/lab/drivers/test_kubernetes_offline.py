@@ -29,9 +29,9 @@ from laila.lab.faults import packet_rules
 from laila.lab.faults.packet_rules import Addresses
 from laila.lab.run import persistent_labs, topology_file
 from laila.lab.topology import KubernetesSpec
-from laila.selfcheck.topologies import replicated, shared_volume
+from laila.promises import topologies
+from laila.promises.builtin_topologies import replicated, shared_volume
 from laila.system.host_port import split_address
-from laila.testing import topologies
 
 ROOT = Path(__file__).parents[3]
 KUBECONFIG = {

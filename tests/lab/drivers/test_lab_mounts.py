@@ -15,7 +15,7 @@ from laila.errors import BadConfig
 from laila.lab.drivers.linux import volume_mounts
 from laila.lab.remote import supervisor
 from laila.lab.topology import VolumeSpec
-from laila.selfcheck.topologies import shared_volume
+from laila.promises.builtin_topologies import shared_volume
 
 pytestmark = pytest.mark.real
 

@@ -18,7 +18,7 @@ from laila.lab.drivers.process_id import ProcessId
 from laila.lab.drivers.run_registry import Run
 from laila.lab.remote import supervisor
 from laila.lab.run import persistent_labs
-from laila.selfcheck.topologies import replicated
+from laila.promises.builtin_topologies import replicated
 
 
 def made(**changes: object) -> Run:

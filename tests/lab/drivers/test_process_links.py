@@ -27,7 +27,7 @@ from laila.lab.drivers.process.driver import ProcessDriver
 from laila.lab.drivers.process_id import ProcessId
 from laila.lab.run import persistent_labs
 from laila.lab.topology import Topology
-from laila.selfcheck.topologies import replicated
+from laila.promises.builtin_topologies import replicated
 from tests.support import forked
 from tests.support.labs import IMPORTS, open_client, processes_of
 from tests.support.waiting import wait_until

@@ -47,11 +47,11 @@ from laila.lab.faults import fault_journal, healing
 from laila.lab.remote.supervisor import LEASE
 from laila.lab.run import persistent_labs
 from laila.lab.topology import HostSpec, Topology, VolumeSpec
-from laila.selfcheck.steps import READY
-from laila.selfcheck.system import PACKAGE
-from laila.selfcheck.topologies import replicated
+from laila.promises import topologies
+from laila.promises.builtin_topologies import replicated
+from laila.promises.steps import READY
+from laila.promises.system import PACKAGE
 from laila.system.line_channel import MAX_LINE, Output, run_to_end
-from laila.testing import topologies
 from tests.support import fault_holder, forked
 from tests.support.driver_conformance import DriverConformance
 from tests.support.effort import amount

@@ -16,7 +16,7 @@ from laila.lab.drivers.docker.driver import DockerDriver
 from laila.lab.drivers.process.driver import ProcessDriver
 from laila.lab.drivers.process_id import ProcessId
 from laila.lab.topology import NETWORK_KINDS, PLAIN, VOLUME_KINDS, Topology
-from laila.selfcheck.topologies import replicated, shared_volume
+from laila.promises.builtin_topologies import replicated, shared_volume
 
 
 def registered(shape: Topology) -> run_registry.Run:

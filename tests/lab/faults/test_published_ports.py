@@ -21,8 +21,8 @@ from laila.lab.drivers.capabilities import Packets, Pausing
 from laila.lab.faults.probes import PeerProbe
 from laila.lab.report.recheck import recheck
 from laila.lab.run import persistent_labs
+from laila.promises.topologies import load
 from laila.testing import ClientResult, Invocation, Lab, Node, ok
-from laila.testing.topologies import load
 from tests.support.compose_projects import need_engine, new_run, project
 from tests.support.waiting import wait_until
 

@@ -22,10 +22,10 @@ from laila.lab.faults.schedule import FaultSpec, Timing, schedule
 from laila.lab.run import topology_file
 from laila.lab.run.plan import Plan, plan_check
 from laila.lab.topology import Topology
-from laila.selfcheck.topologies import replicated
+from laila.promises import topologies
+from laila.promises.builtin_topologies import replicated
 from laila.system import concurrency
 from laila.system.line_channel import Output
-from laila.testing import topologies
 from tests.support.clock import ManualClock
 
 DURATION = 2.0

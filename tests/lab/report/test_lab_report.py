@@ -22,7 +22,7 @@ from laila.lab.report import render as report
 from laila.lab.report import run_folder as folders
 from laila.lab.report.recheck import recheck
 from laila.lab.report.result import RunResult, RunVerdict, StepResult
-from laila.selfcheck.summary import summarize
+from laila.promises.summary import summarize
 from tests.lab.report.plain_runs import EVENTS, page, result
 from tests.support.reports import NODES, clients_at_work, run_folder, with_a_stale_read
 

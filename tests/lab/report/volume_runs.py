@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from laila.lab.report.result import RunResult, StepResult
-from laila.selfcheck.summary import summarize
+from laila.promises.summary import summarize
 
 VERDICT = {
     "name": "shared",

@@ -16,7 +16,7 @@ from laila.lab.run.plan import Plan, RunOptions
 from laila.lab.run.steps import Step, StepContext
 from laila.lab.run.system import System
 from laila.lab.topology import NodeSpec, Topology
-from laila.testing import topologies
+from laila.promises import topologies
 from tests.support.labs import processes_of, states
 from tests.support.tiny_labs import tiny
 

@@ -25,8 +25,8 @@ from laila.lab.report.evidence_page import page_data
 from laila.lab.report.recheck import recheck
 from laila.lab.run import assertions
 from laila.lab.run.steps import Step
+from laila.promises.topologies import load
 from laila.testing import Lab, Node, TrialResult, ok
-from laila.testing.topologies import load
 from tests.support.compose_projects import IMAGE, ROOT, need_engine, project, write
 from tests.support.ssh_machines import machines
 from tests.support.waiting import wait_until

@@ -14,11 +14,11 @@ from laila.lab import topology
 from laila.lab.drivers import launch
 from laila.lab.run import topology_file
 from laila.lab.topology import NodeSpec, Resources, Topology, VolumeSpec
-from laila.selfcheck.images import NODE, VOLUMES
-from laila.selfcheck.nodes import LailaNode, PoolSpec, ReplicaSpec, laila_node, peers_of
-from laila.selfcheck.system import LailaSystem
-from laila.selfcheck.topologies import SHIPPED, replicated, shared_volume
-from laila.testing import topologies
+from laila.promises import topologies
+from laila.promises.builtin_topologies import SHIPPED, replicated, shared_volume
+from laila.promises.images import NODE, VOLUMES
+from laila.promises.nodes import LailaNode, PoolSpec, ReplicaSpec, laila_node, peers_of
+from laila.promises.system import LailaSystem
 
 COMPOSE = Path(__file__).parents[3] / "compose"
 

@@ -44,8 +44,8 @@ from laila.lab.run.system import System
 from laila.lab.topology import ClientSpec
 from laila.lab.workloads import protocol
 from laila.lab.workloads.base import ClientId, Invocation, Script, Workload
-from laila.selfcheck.system import LailaSystem
-from laila.selfcheck.topologies import replicated
+from laila.promises.builtin_topologies import replicated
+from laila.promises.system import LailaSystem
 from tests.support.effort import amount
 from tests.support.histories import kind_of, seeded
 
