@@ -40,7 +40,7 @@ _MODULES = {
     "watch_async",
     "peering.transport.tcp": "Listener",
     "replication.pool": "ReplicatedPool",
-    "connection": "Connection connect",
+    "client": "Connection connect",
     "agents": "DistributedAgent",
     "stores.replicated.store": "ReplicatedStore",
     "stores.shared": "SharedArtifactStore",
@@ -75,9 +75,9 @@ if TYPE_CHECKING:  # for type checkers, `name as name` makes a name public
     from typing import Any
 
     from laila.agents import DistributedAgent as DistributedAgent
+    from laila.client import Connection as Connection
+    from laila.client import connect as connect
     from laila.codec import register as register
-    from laila.connection import Connection as Connection
-    from laila.connection import connect as connect
     from laila.errors import LailaError as LailaError
     from laila.macros import data as data
     from laila.macros import runtime as runtime

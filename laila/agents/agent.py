@@ -45,6 +45,7 @@ from laila.agents.wakeups import Watch
 from laila.agents.worker import AgentParts, RunSummary, Terminated, Work, Worker
 from laila.artifacts import Signer, TrustSet, default_identity
 from laila.artifacts.signing import agent_id_of
+from laila.connection.opening import Storage, directory_of, identity_for, secret_for
 from laila.errors import (
     ArtifactError,
     ArtifactNotFound,
@@ -63,7 +64,6 @@ from laila.system.identity import Identity
 from laila.system.keyring import Secret
 from laila.system.name_rules import check_name
 from laila.system.servers.interrupts import clean_up
-from laila.tables.opening import Storage, directory_of, identity_for, secret_for
 
 if TYPE_CHECKING:
     from laila.locks import LockService

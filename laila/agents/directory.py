@@ -19,6 +19,7 @@ from laila.agents.summary import AgentSummary
 from laila.agents.task_logs import Wait, poll_pauses
 from laila.agents.tasks import Status, StoredResult, Tasks
 from laila.artifacts import TrustSet
+from laila.connection.opening import Storage, directory_of, open_table, secret_for, table_opener
 from laila.errors import (
     ArtifactError,
     BadValue,
@@ -30,7 +31,6 @@ from laila.system.clock import SYSTEM, Clock
 from laila.system.closable import Closable
 from laila.system.keyring import Secret
 from laila.system.name_rules import check_name
-from laila.tables.opening import Storage, directory_of, open_table, secret_for, table_opener
 
 MAX_WAIT = 60.0
 _MAX_WAITING_THREADS = 64

@@ -35,13 +35,13 @@ from laila.agents.signatures import Signatures
 from laila.agents.storage import AgentStorage, RegistrationChange
 from laila.agents.task_logs import Record, TaskLogs, Wait
 from laila.artifacts import TrustSet
+from laila.connection.retrying_table import Overwritten, between_calls
+from laila.coordination.table import ANY_VERSION, StoredRow, Table
 from laila.errors import ArtifactError
-from laila.pools.table import ANY_VERSION, StoredRow, Table
 from laila.stores import rows
 from laila.system.clock import SYSTEM, Clock
 from laila.system.name_rules import check_name
 from laila.system.servers.interrupts import clean_up
-from laila.tables.retrying_table import Overwritten, between_calls
 
 log = logging.getLogger("laila.agents")
 AGENTS = "agents"

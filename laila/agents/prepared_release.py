@@ -17,15 +17,15 @@ from laila.agents.signed_files import AgentFiles
 from laila.agents.storage import AgentStorage
 from laila.agents.tasks import Tasks
 from laila.artifacts import Signer, TrustSet
+from laila.connection.opening import Storage, table_opener
 from laila.stores.shared.store_locks import StoreLocks
 from laila.system.clock import SYSTEM
 from laila.system.files.volume_verdict import VolumeGuard
 from laila.system.identity import Identity
 from laila.system.keyring import Secret
-from laila.tables.opening import Storage, table_opener
 
 if TYPE_CHECKING:
-    from laila.pools.table import Table
+    from laila.coordination.table import Table
 
 _LOCK_TIMEOUT = 10.0
 

@@ -41,7 +41,7 @@ from laila.pools.ids import (
     is_entry,
     split_application_entry,
 )
-from laila.pools.table import with_tags
+from laila.pools.pool_table import with_tags
 from laila.system.name_rules import check_name, is_application_name
 
 MAX_PASSES = 5

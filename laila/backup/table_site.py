@@ -12,12 +12,12 @@ from laila.artifacts import Artifact, TrustSet
 from laila.backup.archive import PLAIN_FILES, REMOVAL, backup_name
 from laila.backup.dump import Dump
 from laila.backup.site import Site
+from laila.coordination.application_table import ApplicationTable, keys_in, split_application
+from laila.coordination.table import ARTIFACTS, StoredRow, Table
 from laila.errors import BadConfig, Corrupt, LimitExceeded
-from laila.pools.application_table import ApplicationTable, keys_in, split_application
 from laila.pools.base import Pool
 from laila.pools.ids import APPLICATION_ENTRY, NO_ENTRIES, split_application_entry
 from laila.pools.record_format import bare_prefix
-from laila.pools.table import ARTIFACTS, StoredRow, Table
 from laila.replication.addresses import is_node, joined_address
 from laila.replication.admin import revision_floor
 from laila.replication.client import Batch, Value

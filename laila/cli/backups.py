@@ -48,6 +48,8 @@ from laila.cli.storages import (
     store_option,
     values_on_disk,
 )
+from laila.connection.node_table import NodeTable
+from laila.connection.opening import directory_of, open_table
 from laila.errors import AlreadyPublished, BadConfig, BadValue, ConditionFailed, Corrupt, LailaError, NotFound
 from laila.peering.policy import Policy
 from laila.pools.base import Pool
@@ -62,8 +64,6 @@ from laila.system.display.formatting import first_few, plain, size
 from laila.system.files.durable_files import reported
 from laila.system.keyring import Keyring, command_keyring
 from laila.system.secret import is_known, read_secret
-from laila.tables.node_table import NodeTable
-from laila.tables.opening import directory_of, open_table
 
 _PIPE = "-"
 _KEEP_USAGE = (

@@ -10,7 +10,7 @@ from laila.cli.command import command, option
 from laila.cli.output import print_result
 
 if TYPE_CHECKING:
-    from laila.connection import Connection
+    from laila.client import Connection
     from laila.peering.policy import Policy
 
 IDENTITY_OPTION = option(
@@ -51,7 +51,7 @@ def command_policy(arguments: argparse.Namespace) -> Policy:
 
 def command_connection(arguments: argparse.Namespace, address: str) -> Connection:
     """Return `laila.connect(address)` for a command with --secret-file, --identity-dir and --timeout."""
-    from laila.connection import connect
+    from laila.client import connect
     from laila.replication.addresses import is_node
     from laila.system.keyring import command_keyring
 

@@ -15,10 +15,10 @@ from laila.cli.identity import IDENTITY_OPTION, command_connection
 from laila.errors import BadConfig, NotFound
 
 if TYPE_CHECKING:
+    from laila.connection.opening import Storage
     from laila.pools.base import Pool
     from laila.system.keyring import Secret
     from laila.system.scratch import Scratch
-    from laila.tables.opening import Storage
 
 STORE_ENV = "LAILA_STORE"
 STORAGE_HELP = (
@@ -91,9 +91,9 @@ def connected_storage(arguments: argparse.Namespace, text: str) -> Iterator[Stor
 
 def require_store(storage: Storage, secret: Secret | None = None) -> None:
     """Raise NotFound unless a program has used this storage. It changes nothing there."""
+    from laila.connection.opening import directory_of, open_table
     from laila.stores.shared.store_directory import has_store
     from laila.system.keyring import cluster_keyring
-    from laila.tables.opening import directory_of, open_table
 
     if (path := directory_of(storage)) is not None:
         if not has_store(path):
@@ -109,7 +109,7 @@ def no_store(location: str) -> NotFound:
 
 
 def _open_pool(text: str, *, create: bool) -> Pool:
-    from laila.tables.opening import split_application
+    from laila.connection.opening import split_application
 
     address, application = split_application(text) if "application=" in text else (text, "")
     pool = _open_whole_pool(address, create=create)
@@ -117,8 +117,8 @@ def _open_pool(text: str, *, create: bool) -> Pool:
 
 
 def _open_whole_pool(text: str, *, create: bool) -> Pool:
+    from laila.connection.opening import open_pool
     from laila.node import pools  # `laila secret new` must start quickly
-    from laila.tables.opening import open_pool
 
     kind, _, place = text.partition(":")
     if place.startswith("//") and kind in _REDIS_SCHEMES:

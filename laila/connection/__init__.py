@@ -1,8 +1,5 @@
-"""`laila.connect`: an application's one client for entries, locks, artifacts and agents.
+"""How an application reaches a pool by its address: through the nodes that serve it, and across a failover.
 
-It only joins what the packages below it have. Start reading at `client.py`.
+`laila.connect` (laila/client.py) is a front for this package, and for the locks, stores and agents that build on it.
+Start reading at `opening.py` for tables, and at `sessions.py` for entries.
 """
-
-from laila.connection.client import Connection, connect
-
-__all__ = ["Connection", "connect"]

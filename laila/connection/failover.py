@@ -21,6 +21,7 @@ import time
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
+from laila.connection.pool_nodes import Node, PoolNodes
 from laila.errors import Busy, Closed, DeadlineExceeded, LailaError, PeerLost, QuorumLost, StorageError
 from laila.peering.futures import Future
 from laila.peering.limits import Limits
@@ -33,7 +34,6 @@ from laila.pools.backend import is_transient
 from laila.pools.base import Pool
 from laila.pools.ids import resolve_ids
 from laila.replication.addresses import replicas_command
-from laila.tables.pool_nodes import Node, PoolNodes
 
 RETRY_INTERVAL = 0.05
 """Seconds between attempts to send the held calls."""

@@ -13,6 +13,8 @@ from functools import partial
 from typing import Any, TypeVar
 
 from laila.connection.failover import Failover
+from laila.connection.pool_nodes import PoolNodes, View
+from laila.connection.retrying_table import Outage, retry_pauses
 from laila.errors import LailaError
 from laila.peering.communication import DRAIN_TIMEOUT
 from laila.peering.limits import client_limits
@@ -33,8 +35,6 @@ from laila.system import forks
 from laila.system.identity import Identity
 from laila.system.keyring import Keyring
 from laila.system.servers import interrupts
-from laila.tables.pool_nodes import PoolNodes, View
-from laila.tables.retrying_table import Outage, retry_pauses
 
 T = TypeVar("T")
 

@@ -1,8 +1,8 @@
 """Locks in a `Table`: on laila's nodes, in S3, and for the writers of an artifact in any pool.
 
-The queue of a lock is a row (pools/lock_queue.py). Through nodes, a node makes the calls on it and holds back the
-answer to a waiter (pools/lock_queues.py), so a hand-over takes two requests, however many processes wait. This module
-is the client. With a `ttl` of 10 s, and a node that is paused just before a renewal:
+The queue of a lock is a row (coordination/lock_queue.py). Through nodes, a node makes the calls on it and holds back
+the answer to a waiter (coordination/lock_queues.py), so a hand-over takes two requests, however many processes wait.
+This module is the client. With a `ttl` of 10 s, and a node that is paused just before a renewal:
 
     0.0 s   "acquire" is sent to node1, and granted; the lease is valid until 9.0 s
     3.3 s   "renew" is sent to node1, which does not answer
@@ -28,6 +28,18 @@ from typing import ClassVar, Literal, cast
 
 from msgspec.structs import replace
 
+from laila.connection.opening import open_table
+from laila.coordination.lock_queue import (
+    MAX_CALLS,
+    NAMED_LOCKS,
+    LockAnswers,
+    LockCall,
+    LockRequest,
+    Requester,
+    Submission,
+)
+from laila.coordination.lock_queues import MAX_WAIT
+from laila.coordination.table import Table
 from laila.errors import (
     BadConfig,
     Closed,
@@ -42,21 +54,9 @@ from laila.locks.callers import holder_record, printable_line
 from laila.locks.leases import LEASED, RENEWALS_PER_LEASE, VALID_FRACTION, LeasedHold, LeasedRequests
 from laila.locks.lock_server import ServerSettings
 from laila.pools.backend import is_transient
-from laila.pools.lock_queue import (
-    MAX_CALLS,
-    NAMED_LOCKS,
-    LockAnswers,
-    LockCall,
-    LockRequest,
-    Requester,
-    Submission,
-)
-from laila.pools.lock_queues import MAX_WAIT
-from laila.pools.table import Table
 from laila.system.clock import SYSTEM, Clock
 from laila.system.files.reserve import is_full
 from laila.system.keyring import Secret, cluster_keyring
-from laila.tables.opening import open_table
 
 MAX_PATIENCE = 1.0
 """Seconds after which a call is also sent to the next node. A short `ttl` shortens them to a tenth of itself."""

@@ -13,9 +13,9 @@ from laila.agents.signatures import Signatures
 from laila.agents.signed_files import MAX_FILE
 from laila.artifacts import TrustSet
 from laila.artifacts.trust import Renewed
+from laila.coordination.application_table import keys_in
+from laila.coordination.table import ARTIFACTS, Table, space_of
 from laila.errors import LailaError, MixedReplicas
-from laila.pools.application_table import keys_in
-from laila.pools.table import ARTIFACTS, Table, space_of
 from laila.replication.addresses import Location
 from laila.replication.opening import await_store, open_client
 from laila.replication.replica_table import ReplicaTable

@@ -23,12 +23,12 @@ from laila.system.clock import NEGLIGIBLE, Pace
 from laila.system.keyring import RELOAD_INTERVAL, Keyring, ReloadingKeyring, Role, role_of
 
 if TYPE_CHECKING:
+    from laila.coordination.table import Table
     from laila.node.config import NodeConfig
     from laila.node.renewal import TableRenewal
     from laila.node.replicas import ServedReplica
     from laila.node.status import NodeStatus
     from laila.peering.transport.link import Link
-    from laila.pools.table import Table
 
 log = logging.getLogger("laila.node.secrets")
 

@@ -1,7 +1,7 @@
 """Entries, and the pools that store them: one `Pool` in front of several backends.
 
-It also owns ids, histories, expiry and listings. It may import `system` and `codec`. Start reading at `entries.py`, and
-then at `base.py`. The names below are imported on first use.
+It also owns ids, histories, expiry and listings. It may import `coordination`, `system` and `codec`. Start reading
+at `entries.py`, and then at `base.py`. The names below are imported on first use.
 """
 
 from __future__ import annotations

@@ -26,8 +26,8 @@ from laila.errors import (
     PoolClosed,
     StorageError,
 )
-from laila.pools.subscriptions import Feed, Subscription, Wake
 from laila.system.clock import SYSTEM
+from laila.system.subscriptions import Feed, Subscription, Wake
 
 if TYPE_CHECKING:
     from laila.system.display.store_argument import StoreArgument

@@ -30,11 +30,11 @@ from laila.pools.backend import EntrySummary, Transactional
 from laila.pools.entries import EXPIRING, MAX_TIME, deadline_of, retention_of, with_deadline
 from laila.pools.ids import COPY, EXPIRY, pin_key, split_application_entry, split_reference
 from laila.pools.listing import deadlines, matching
-from laila.pools.server_clock import ServerClock
 from laila.pools.variable_index import RecordStore, VariableIndex
 from laila.system import forks
 from laila.system.clock import Clock, Pace
 from laila.system.name_rules import is_application_name
+from laila.system.servers.server_clock import ServerClock
 
 Items = Sequence[tuple[str, Encoded]]
 

@@ -16,11 +16,11 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from laila.pools.subscriptions import Subscription, Wake
 from laila.replication import timeouts
 from laila.replication.client import Client
 from laila.replication.protocol import Request
 from laila.system.mutex import new_mutex
+from laila.system.subscriptions import Subscription, Wake
 
 
 class LeaderWait:

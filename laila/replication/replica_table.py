@@ -7,9 +7,8 @@ from functools import partial
 from itertools import repeat
 
 from laila.codec import Buffer
-from laila.pools.lock_queue import LOCK_SPACES
-from laila.pools.subscriptions import Subscription, Wake
-from laila.pools.table import (
+from laila.coordination.lock_queue import LOCK_SPACES
+from laila.coordination.table import (
     ANY_VERSION,
     APPLICATION_SEPARATOR,
     ARTIFACTS,
@@ -23,6 +22,7 @@ from laila.replication.commands import ABSENT, FILE, FILE_SUFFIX, Row
 from laila.replication.leader_wait import LeaderWait
 from laila.replication.protocol import ANY, AwaitRow, GetStatus
 from laila.system import buffers
+from laila.system.subscriptions import Subscription, Wake
 
 ROW = b"r"
 """Begins the key of every row that is not an artifact."""

@@ -20,8 +20,8 @@ from laila.artifacts.input_buffer import InputBuffer
 from laila.artifacts.signing import certify, verify_signature
 from laila.artifacts.trust import KEY_SIZE, CertifiedKey, unpack_certificates
 from laila.codec import Buffer
+from laila.coordination.table import ANY_VERSION, ARTIFACTS, StoredRow, Table
 from laila.errors import ArtifactCorrupt, RolledBack
-from laila.pools.table import ANY_VERSION, ARTIFACTS, StoredRow, Table
 from laila.stores import lineage
 from laila.stores.keys import SAMPLE, StoreKeys
 from laila.system import buffers

@@ -13,8 +13,8 @@ from __future__ import annotations
 import contextlib
 
 from laila.artifacts import Artifact, Version
+from laila.coordination.table import ANY_VERSION, Table
 from laila.errors import ArtifactError
-from laila.pools.table import ANY_VERSION, Table
 from laila.stores import rows
 from laila.stores.keys import StoreKeys
 from laila.stores.rollback_guard import RESTORED, HighWaterMark, RollbackGuard

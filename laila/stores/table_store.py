@@ -35,6 +35,8 @@ from weakref import WeakKeyDictionary
 
 from laila.artifacts import Artifact, Version
 from laila.codec import Buffer
+from laila.coordination.lock_queue import EDIT_LOCKS, SAVE_LOCKS, WANTED_EXCLUSIVELY
+from laila.coordination.table import ANY_VERSION, ARTIFACTS, StoredRow, Table
 from laila.errors import (
     AlreadyPublished,
     ArtifactCorrupt,
@@ -46,8 +48,6 @@ from laila.locks.base import Holder
 from laila.locks.lock_server import ServerSettings
 from laila.locks.table_lock import StoreLocks, TableHold
 from laila.pools.backend import may_have_run
-from laila.pools.lock_queue import EDIT_LOCKS, SAVE_LOCKS, WANTED_EXCLUSIVELY
-from laila.pools.table import ANY_VERSION, ARTIFACTS, StoredRow, Table
 from laila.replication import timeouts
 from laila.stores import lineage, rows
 from laila.stores.keys import StoreKeys

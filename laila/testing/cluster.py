@@ -5,7 +5,8 @@ from __future__ import annotations
 from contextlib import closing
 from functools import cached_property
 
-from laila.connection import Connection
+from laila.client import Connection
+from laila.connection.retrying_table import MAX_OUTAGE
 from laila.errors import BadConfig, LabError
 from laila.lab.drivers.base import ALIVE, NodeState
 from laila.lab.drivers.client_connection import RemoteClient
@@ -17,7 +18,6 @@ from laila.promises.nodes import CLUSTER, common_stores, shared_pools
 from laila.promises.stateless.system import StatelessSystem
 from laila.promises.system import LailaSystem
 from laila.replication.addresses import NodesAddress
-from laila.tables.retrying_table import MAX_OUTAGE
 
 
 class Cluster:

@@ -10,14 +10,14 @@ import pytest
 
 from laila.agents import DistributedAgent
 from laila.agents.signatures import Signatures
+from laila.connection.opening import Storage, open_pool
 from laila.pools import MemoryPool
 from laila.pools.backends.s3 import S3Backend
-from laila.pools.table import PoolTable
-from laila.tables.opening import Storage, open_pool
+from laila.pools.pool_table import PoolTable
 from tests.agents.support import counted, ids
+from tests.coordination.storages import S3, SEAWEEDFS, opened_storage
 from tests.support.clock import ManualClock
 from tests.support.waiting import wait_until
-from tests.tables.storages import S3, SEAWEEDFS, opened_storage
 
 Make = Callable[..., DistributedAgent]
 FORMER = 12

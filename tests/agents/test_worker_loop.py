@@ -31,19 +31,20 @@ from laila.agents import RunSummary, signatures
 from laila.agents import worker as worker_module
 from laila.agents.agent import DEFAULT_EXPIRY
 from laila.agents.task_logs import VolumeTaskLogs
+from laila.connection import retrying_table
+from laila.coordination.table import ANY_VERSION
 from laila.errors import BadName, BadValue, Denied, StorageError, TaskFailed
 from laila.pools import Pool
-from laila.pools.table import ANY_VERSION, PoolTable
+from laila.pools.pool_table import PoolTable
 from laila.system.clock import Clock
 from laila.system.identity import Identity
-from laila.tables import retrying_table
 from tests.agents.support import WAIT_TIMEOUT, counted, task_statuses
+from tests.coordination.storages import POSTGRES, S3, opened_storage
 from tests.locks.servers import DurablePostgresServer, started
 from tests.peering.support import SECRET
 from tests.support.clock import ManualClock
 from tests.support.forked import Forked
 from tests.support.waiting import wait_until
-from tests.tables.storages import POSTGRES, S3, opened_storage
 
 pytestmark = pytest.mark.real  # each worker has a keeper process
 Make = Callable[..., DistributedAgent]

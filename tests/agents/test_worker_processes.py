@@ -14,14 +14,14 @@ from pathlib import Path
 import pytest
 
 from laila import DistributedAgent
+from laila.connection.opening import open_pool, table_opener
 from laila.pools import SqlitePool
-from laila.tables.opening import open_pool, table_opener
 from tests.agents.support import WAIT_TIMEOUT, mounts, task_statuses
+from tests.coordination.storages import POSTGRES, REDIS, S3, opened_storage
 from tests.peering.support import SECRET, node
 from tests.support.forked import Forked
 from tests.support.lossy_proxy import LossyProxy
 from tests.support.waiting import wait_until
-from tests.tables.storages import POSTGRES, REDIS, S3, opened_storage
 
 pytestmark = [pytest.mark.real, pytest.mark.linux]
 Make = Callable[..., DistributedAgent]

@@ -19,10 +19,10 @@ from laila.backup.archive import VerifiedBackup
 from laila.backup.dump import Dump
 from laila.backup.restore import restore_backup
 from laila.backup.table_site import TableSite
+from laila.coordination.table import ANY_VERSION
 from laila.errors import AlreadyPublished
 from laila.maif import load_maif
 from laila.pools import MemoryPool
-from laila.pools.table import ANY_VERSION
 from tests.peering.support import node
 from tests.stores.machines import CombinedSite, Site, artifact_with, command
 

@@ -14,17 +14,17 @@ import psycopg
 import pytest
 
 from laila import DistributedAgent, ReplicatedStore, SharedArtifactStore
+from laila.connection.opening import Storage, open_table
+from laila.coordination.table import ANY_VERSION
 from laila.errors import QuorumLost, RolledBack, TaskFailed, UntrustedSigner
 from laila.pools import FilesystemPool, MemoryPool, Pool, PostgresPool, RedisPool, S3Pool, SqlitePool
-from laila.pools.table import ANY_VERSION
 from laila.system.identity import Identity
 from laila.system.secret import new_secret
-from laila.tables.opening import Storage, open_table
+from tests.coordination.storages import POSTGRES, REDIS, S3, new_pool_at, postgres_server, serving
 from tests.locks.servers import PASSWORD, RedisServer, query, started
 from tests.peering.support import SECRET
 from tests.pools.s3_server import shared_server
 from tests.stores.machines import artifact_with, command
-from tests.tables.storages import POSTGRES, REDIS, S3, new_pool_at, postgres_server, serving
 
 KINDS = ["directory", "filesystem", "sqlite", "nodes", "application", POSTGRES, REDIS, S3]
 AWKWARD = "it's a, b"

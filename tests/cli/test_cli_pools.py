@@ -7,11 +7,11 @@ from pathlib import Path
 import pytest
 
 from laila import DistributedAgent
+from laila.connection.opening import open_pool
 from laila.errors import UntrustedSigner
 from laila.node.renewal import TableRenewal
 from laila.pools import MemoryPool
 from laila.system.secret import new_secret
-from laila.tables.opening import open_pool
 from tests.locks.servers import PASSWORD
 from tests.stores.machines import CombinedSite, command
 

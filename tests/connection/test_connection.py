@@ -14,14 +14,14 @@ import pytest
 
 import laila
 from laila import Connection, constant
+from laila.connection.opening import open_pool
 from laila.errors import AccessDenied, BadConfig, BadValue, LockRefused, LockTimeout, NotFound
 from laila.pools import MemoryPool, SqlitePool
 from laila.system.authorities import credential
 from laila.system.identity import Identity
 from laila.system.keyring import Role
-from laila.tables.opening import open_pool
+from tests.coordination.storages import POSTGRES, SEAWEEDFS, opened_storage, serving
 from tests.peering.support import SECRET
-from tests.tables.storages import POSTGRES, SEAWEEDFS, opened_storage, serving
 
 STORAGES = ["nodes", POSTGRES, SEAWEEDFS]
 

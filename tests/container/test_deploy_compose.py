@@ -16,9 +16,9 @@ from pathlib import Path
 import pytest
 import yaml
 
+from tests.coordination.storages import new_pool_at
 from tests.support import pages
 from tests.support.waiting import wait_until
-from tests.tables.storages import new_pool_at
 
 ROOT = Path(__file__).parents[2]
 IMAGE = f"laila-node:{os.environ.get('LAILA_IMAGE_TAG', 'dev')}"

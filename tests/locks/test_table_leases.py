@@ -10,12 +10,14 @@ from typing import Any
 
 import pytest
 
+from laila.coordination import lock_queues
+from laila.coordination.table import ANY_VERSION
 from laila.errors import LockTimeout, LockUnavailable, StorageError, Unreachable
 from laila.locks.leases import RENEWALS_PER_LEASE, VALID_FRACTION
 from laila.locks.lock_server import ServerSettings
 from laila.locks.table_lock import TableService
-from laila.pools import MemoryPool, lock_queues
-from laila.pools.table import ANY_VERSION, PoolTable
+from laila.pools import MemoryPool
+from laila.pools.pool_table import PoolTable
 from tests.agents.support import counted
 from tests.support.clock import ManualClock
 

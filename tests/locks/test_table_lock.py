@@ -16,17 +16,19 @@ import msgspec
 import pytest
 
 import laila
+from laila.connection.opening import open_table
+from laila.coordination import lock_queues
+from laila.coordination.lock_queue import LockQueue
 from laila.errors import LockRefused, LockUnavailable
 from laila.locks import LockService, connect
 from laila.locks.lock_server import ServerSettings
 from laila.locks.table_lock import TableService
-from laila.pools import FilesystemPool, MemoryPool, S3Pool, SqlitePool, lock_queues
-from laila.pools.lock_queue import LockQueue
-from laila.pools.table import PoolTable
+from laila.pools import FilesystemPool, MemoryPool, S3Pool, SqlitePool
+from laila.pools.pool_table import PoolTable
 from laila.system.authorities import credential
 from laila.system.keyring import Role
 from laila.system.secret import new_secret
-from laila.tables.opening import open_table
+from tests.coordination.storages import new_pool_at, postgres_server, serving
 from tests.locks.lock_conformance import LONG_TTL, SOON, ExpiringLeases, LockConformance, Waiters
 from tests.locks.served import ServedLock
 from tests.locks.servers import Server, running
@@ -37,7 +39,6 @@ from tests.support.ports import free_port
 from tests.support.running_nodes import Nodes, Running
 from tests.support.running_nodes import laila as command
 from tests.support.waiting import wait_until
-from tests.tables.storages import new_pool_at, postgres_server, serving
 
 SECRET = new_secret()
 
@@ -261,7 +262,7 @@ class TestInS3(ExpiringLeases, OnTable):
 
 def test_nodes_whose_pools_differ_are_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise a client that finds the first node down would get the lock a second time."""
-    monkeypatch.setattr("laila.tables.pool_nodes.COMPARISON_TIMEOUT", SOON)
+    monkeypatch.setattr("laila.connection.pool_nodes.COMPARISON_TIMEOUT", SOON)
     with serving(FilesystemPool(tmp_path / "one"), FilesystemPool(tmp_path / "two")) as (address, _):
         with (
             connect(address, secret=NODES_SECRET, ttl=LONG_TTL) as service,

@@ -15,12 +15,12 @@ import pytest
 
 import laila
 from laila import Policy, constant, variable
+from laila.connection.node_table import NodeTable
 from laila.errors import ConditionFailed
 from laila.peering.limits import MIB
 from laila.peering.peer import RemoteMemory
 from laila.pools.entries import MAX_HEAD
 from laila.replication.addresses import NodesAddress
-from laila.tables.node_table import NodeTable
 from tests.node.replicated_nodes import configure, leader_first, replica_of, start
 from tests.support.running_nodes import Nodes, Running
 from tests.support.waiting import wait_until

@@ -18,6 +18,7 @@ from typing import Any, NamedTuple
 import pytest
 
 from laila import Policy, constant
+from laila.coordination.table import StoredRow
 from laila.errors import AccessDenied, BadValue, Corrupt, LimitExceeded, StorageError
 from laila.node.renewal import TableRenewal
 from laila.peering.limits import MIB
@@ -31,7 +32,6 @@ from laila.peering.wire.envelopes import Streamed
 from laila.peering.wire.messages import Opcode, pack, pack_call, unpack_error
 from laila.pools import FilesystemPool
 from laila.pools.backends import filesystem
-from laila.pools.table import StoredRow
 from laila.system.activity import Activity, checkpoint
 from laila.system.authorities import credential
 from laila.system.files import mounts

@@ -13,12 +13,12 @@ import laila
 from laila import ReplicatedStore, SharedArtifactStore
 from laila.artifacts import Artifact
 from laila.cli.main import main
+from laila.connection.opening import Storage
 from laila.maif import create_maif
 from laila.pools import SqlitePool
 from laila.system.keyring import Keyring
-from laila.tables.opening import Storage
+from tests.coordination.storages import opened_storage
 from tests.peering.support import node
-from tests.tables.storages import opened_storage
 
 Store = SharedArtifactStore | ReplicatedStore
 KINDS = ("shared", "replicated")

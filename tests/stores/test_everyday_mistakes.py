@@ -13,16 +13,16 @@ from urllib.parse import urlsplit
 import pytest
 
 from laila import ReplicatedPool, ReplicatedStore, SharedArtifactStore
+from laila.connection.opening import open_table
+from laila.coordination.table import ANY_VERSION
 from laila.errors import AlreadyPublished, BadValue, Denied, RolledBack, StorageError, UntrustedSigner
 from laila.maif import load_maif
 from laila.pools import MemoryPool, Pool
-from laila.pools.table import ANY_VERSION
 from laila.system.files import format_file
-from laila.tables.opening import open_table
+from tests.coordination.storages import POSTGRES, opened_storage
 from tests.peering.support import SECRET
 from tests.stores.machines import Site, Store, artifact_with, command
 from tests.support.system_calls import Stopped
-from tests.tables.storages import POSTGRES, opened_storage
 
 
 class PoolSite(Site):

@@ -18,6 +18,9 @@ import pytest
 
 import laila
 from laila import DistributedAgent, SharedArtifactStore
+from laila.connection import retrying_table
+from laila.coordination.lock_queue import LockQueue
+from laila.coordination.table import ANY_VERSION
 from laila.errors import (
     AlreadyPublished,
     ArtifactCorrupt,
@@ -35,15 +38,13 @@ from laila.errors import (
 )
 from laila.maif import load_maif
 from laila.pools import Pool
-from laila.pools.lock_queue import LockQueue
-from laila.pools.table import ANY_VERSION, PoolTable
+from laila.pools.pool_table import PoolTable
 from laila.system.identity import Identity
-from laila.tables import retrying_table
+from tests.coordination.storages import POSTGRES, S3, opened_storage, postgres_server
 from tests.peering.support import SECRET
 from tests.stores.machines import artifact_with
 from tests.support.clock import ManualClock
 from tests.support.waiting import wait_until
-from tests.tables.storages import POSTGRES, S3, opened_storage, postgres_server
 
 SEEDS = Path(__file__).parents[1] / "seeds"
 everywhere = pytest.mark.parametrize("users", ["replicas", "nodes", POSTGRES, S3], indirect=True)

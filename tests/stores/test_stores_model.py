@@ -26,12 +26,13 @@ import pytest
 
 from laila import DistributedAgent
 from laila.artifacts import Artifact
+from laila.connection import retrying_table
+from laila.connection.opening import open_pool
 from laila.errors import AlreadyPublished, LockLost
 from laila.maif import load_maif
 from laila.pools import SqlitePool
 from laila.system.clock import Clock
-from laila.tables import retrying_table
-from laila.tables.opening import open_pool
+from tests.coordination.storages import POSTGRES, S3
 from tests.stores.machines import (
     CombinedSite,
     Site,
@@ -41,7 +42,6 @@ from tests.stores.machines import (
 )
 from tests.support.effort import amount
 from tests.support.lossy_proxy import LossyProxy
-from tests.tables.storages import POSTGRES, S3
 
 pytestmark = pytest.mark.real
 

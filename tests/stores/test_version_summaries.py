@@ -8,14 +8,14 @@ import pytest
 
 from laila import ReplicatedStore, SharedArtifactStore
 from laila.artifacts import TrustSet
+from laila.coordination.table import ANY_VERSION
 from laila.errors import ArtifactError, RolledBack, UntrustedSigner
 from laila.pools import MemoryPool
 from laila.pools.backends.sqlite import SqliteBackend
-from laila.pools.table import ANY_VERSION
 from laila.stores import rows
 from laila.stores.rows import VersionSummary
+from tests.coordination.storages import POSTGRES, S3
 from tests.stores.machines import CombinedSite, artifact_with
-from tests.tables.storages import POSTGRES, S3
 
 NAMES = ["plan", "é" * 60]
 

@@ -14,10 +14,10 @@ import pytest
 
 from laila.pools import SqlitePool
 from laila.system.servers import interrupts
+from tests.coordination.storages import opened_storage
 from tests.locks.servers import WAIT_TIMEOUT, RedisServer, started
 from tests.peering.support import SECRET
 from tests.support.lossy_proxy import LossyProxy
-from tests.tables.storages import opened_storage
 
 PREAMBLE = """
 import asyncio, signal, sys, time
@@ -26,7 +26,7 @@ from laila.cli.main import main
 from laila.locks import connect
 from laila.pools import PostgresPool, RedisPool
 from laila.system.servers import interrupts
-from laila.tables import retrying_table
+from laila.connection import retrying_table
 
 interrupts.PATIENCE = 0.1
 retrying_table.MAX_OUTAGE = 600

@@ -138,10 +138,10 @@ def renew(arguments: argparse.Namespace) -> None:
 
 def _renew_at(address: str, secrets: Sequence[str], policy: Policy) -> tuple[str, Renewed]:
     """Renew a node's replica or a pool. Return its location, which has no password, and the result."""
+    from laila.connection.opening import open_table
     from laila.node.renewal import TableRenewal, renew_replicas
     from laila.replication.addresses import DEFAULT_POOL, NodesAddress, is_node
     from laila.replication.served_names import pools_at
-    from laila.tables.opening import open_table
 
     if is_node(address):
         nodes = NodesAddress.parse(address, DEFAULT_POOL)

@@ -7,14 +7,14 @@ from typing import TYPE_CHECKING, Annotated, Any, cast
 
 import msgspec
 
+from laila.coordination.lock_queue import MAX_CALLS, NAMED_LOCKS, LockAnswers, LockCall
 from laila.errors import BadConfig, BadValue, LailaError
 from laila.peering.verbs.long_poll import MAX_HOLD, LongPoll
 from laila.peering.verbs.table_operations import TableRequest
-from laila.pools.lock_queue import MAX_CALLS, NAMED_LOCKS, LockAnswers, LockCall
 
 if TYPE_CHECKING:
+    from laila.coordination.table import DirectTable, Table
     from laila.pools.base import Pool
-    from laila.pools.table import DirectTable, Table
 
 _Calls = Annotated[list[LockCall], msgspec.Meta(min_length=1, max_length=MAX_CALLS)]
 

@@ -29,8 +29,8 @@ from laila.peering.wire.messages import ServiceAnswer, join_records, split_recor
 from laila.pools.backend import ChangePage, NamedChange, Transactional
 from laila.pools.entries import Entry, header_of, name_entry, name_record, removal
 from laila.pools.prefix_view import PrefixView, view_of
-from laila.pools.subscriptions import ANY_KEY
 from laila.system.buffers import MemoryReservation
+from laila.system.subscriptions import ANY_KEY
 
 if TYPE_CHECKING:
     from laila.pools.base import Pool

@@ -13,9 +13,9 @@ from laila.peering.wire.messages import ServiceAnswer
 from laila.pools.ids import is_entry, split_application_entry
 
 if TYPE_CHECKING:
+    from laila.coordination.table import DirectTable
     from laila.peering.verbs.keyed_executor import KeyedExecutor
     from laila.pools.base import Pool
-    from laila.pools.table import DirectTable
 
 TABLE_SERVICE = "laila/table"
 MAX_KEYS = 4096

@@ -64,8 +64,6 @@ from laila.pools.record_format import (
     peek_many,
     unpack,
 )
-from laila.pools.server_clock import ServerClock
-from laila.pools.subscriptions import FEED_TURN, Feed, Notifications
 from laila.system.buffers import foreseen, same
 from laila.system.clock import SYSTEM, Clock
 from laila.system.display.store_argument import StoreArgument
@@ -91,6 +89,8 @@ from laila.system.files.revalidation import SMB, await_current, read_current, re
 from laila.system.files.staging import DIRECT, Changes, Staging
 from laila.system.files.volume_verdict import VolumeGuard
 from laila.system.forks import unlocked_in_child
+from laila.system.servers.server_clock import ServerClock
+from laila.system.subscriptions import FEED_TURN, Feed, Notifications
 
 if TYPE_CHECKING:
     from laila.system.spool import Placement

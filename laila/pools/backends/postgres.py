@@ -53,8 +53,6 @@ from laila.pools.backends.name_index import indexed_name, name_range
 from laila.pools.backends.server import ServerNamespace, ServerOptions, system_reason
 from laila.pools.base import Pool, PoolCapabilities
 from laila.pools.record_format import pack, packed_size, peek_many, unpack
-from laila.pools.server_clock import ServerClock
-from laila.pools.subscriptions import ANY_KEY, FEED_TURN, Feed, Notifications
 from laila.system import buffers, forks
 from laila.system.clock import SYSTEM
 from laila.system.concurrency import wait_until
@@ -74,6 +72,8 @@ from laila.system.servers.server_address import (
     UnsuitableServerError,
     client_library,
 )
+from laila.system.servers.server_clock import ServerClock
+from laila.system.subscriptions import ANY_KEY, FEED_TURN, Feed, Notifications
 
 CHUNK = 2 << 20  # libpq copies a row several times, and each connection keeps buffers of that size
 """Maximum bytes of an entry in one row."""

@@ -41,12 +41,12 @@ from laila.pools.backend import (
 from laila.pools.backends.server import ServerNamespace, ServerOptions, system_reason
 from laila.pools.base import Pool, PoolCapabilities
 from laila.pools.record_format import PREFIX_BYTES, pack, peek_many, unpack
-from laila.pools.server_clock import ServerClock
-from laila.pools.subscriptions import FEED_TURN, Feed, Notifications
 from laila.system import buffers
 from laila.system.display.store_argument import StoreArgument
 from laila.system.servers.redis_client import Command, RedisClient, RedisReply
 from laila.system.servers.server_address import UnsuitableServerError, client_library, without_password
+from laila.system.servers.server_clock import ServerClock
+from laila.system.subscriptions import FEED_TURN, Feed, Notifications
 
 MAX_VALUE = 512 << 20
 """Maximum bytes of one value, by the server's default setting."""

@@ -75,11 +75,11 @@ from laila.pools.record_format import (
     peek_many,
     unpack,
 )
-from laila.pools.server_clock import ServerClock
 from laila.system import buffers, forks
 from laila.system.concurrency import in_parallel
 from laila.system.display.store_argument import StoreArgument
 from laila.system.servers.server_address import ServerAddress, client_library, with_options
+from laila.system.servers.server_clock import ServerClock
 
 PART = 64 << 20
 """Bytes of a part; objects up to this size are uploaded in one request."""

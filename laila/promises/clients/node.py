@@ -266,7 +266,7 @@ class ApplicationClient(NodeClient):
 
     def connect(self, request: Request, timeout: float) -> dict[str, Any]:
         """Connect to `pool` at `address` with `credential`, and return the name of the `node` that answers there."""
-        from laila.connection import connect
+        from laila.client import connect
 
         self.resources.close()  # an open link to the same node would hide an address that leads nowhere
         address = f"laila://{string_field(request, 'address')}/{string_field(request, 'pool')}"

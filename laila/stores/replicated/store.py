@@ -12,11 +12,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from laila.artifacts import Artifact, TrustSet
+from laila.coordination.application_table import application_key, table_of
 from laila.errors import (
     LailaError,
     QuorumLost,
 )
-from laila.pools.application_table import application_key, table_of
 from laila.replication.addresses import Location, Replicas, address_of, is_node, listed_replicas
 from laila.replication.admin import Admin
 from laila.replication.client import Client

@@ -23,10 +23,10 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 from laila.artifacts import Artifact, Version
+from laila.coordination.table import Table
 from laila.errors import ArtifactNotFound, BadValue, UntrustedSigner
 from laila.locks.callers import Deadline, Holder
 from laila.locks.table_lock import TableHold
-from laila.pools.table import Table
 from laila.stores import lineage, rows
 from laila.stores.keys import StoreKeys
 from laila.stores.rollback_guard import RollbackGuard

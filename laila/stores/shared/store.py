@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 
 from laila.artifacts import Artifact, TrustSet, create_maif
 from laila.artifacts.signing import agent_id_of
+from laila.connection.opening import Storage, directory_of, identity_for, open_table, secret_for
 from laila.errors import ArtifactNotFound, BadValue, Closed
 from laila.peering.limits import GIB
 from laila.stores.base import Store
@@ -25,7 +26,6 @@ from laila.stores.shared.store_directory import StoreDirectory
 from laila.system.files.durable_files import cache_home
 from laila.system.files.paths import local_path
 from laila.system.keyring import Secret
-from laila.tables.opening import Storage, directory_of, identity_for, open_table, secret_for
 
 if TYPE_CHECKING:
     from laila.locks import Holder, LockService

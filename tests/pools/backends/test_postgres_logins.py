@@ -15,9 +15,9 @@ from laila.errors import LockRefused, StorageError
 from laila.locks import connect
 from laila.pools import PostgresPool
 from laila.system.servers.postgres_schemas import CREATION_LOCK
+from tests.coordination.storages import postgres_server
 from tests.locks.servers import PASSWORD, WAIT_TIMEOUT, query
 from tests.support.waiting import wait_until
-from tests.tables.storages import postgres_server
 
 pytestmark = [pytest.mark.real, pytest.mark.xdist_group("postgres")]
 

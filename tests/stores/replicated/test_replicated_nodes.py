@@ -16,9 +16,9 @@ import pytest
 
 import laila
 from laila import ReplicatedPool, constant
+from laila.connection.opening import open_table
+from laila.coordination.table import Table
 from laila.errors import ConditionFailed, QuorumLost, StorageError
-from laila.pools.table import Table
-from laila.tables.opening import open_table
 from tests.peering.slow_line import slow_line
 from tests.stores.replicated.support import Cluster, artifact, replica, url
 from tests.stores.shared.mounts import mounted

@@ -16,6 +16,7 @@ import pytest
 
 import laila
 from laila import Manifest, ReplicatedPool, constant, variable
+from laila.connection.opening import open_table
 from laila.errors import AccessDenied, ConditionFailed, Denied, HistoryCompacted, LailaError, Unreachable
 from laila.peering.verbs.memory_api import MemoryApi
 from laila.replication import pool as replicated
@@ -23,7 +24,6 @@ from laila.replication import remote
 from laila.replication.links import Links
 from laila.system.authorities import credential
 from laila.system.keyring import Role
-from laila.tables.opening import open_table
 from tests.stores.replicated.support import Cluster, artifact, url
 from tests.support.children import in_child
 from tests.support.effort import amount

@@ -16,9 +16,9 @@ from typing import Any
 
 import laila
 from laila import DistributedAgent, SharedArtifactStore
+from laila.connection.opening import open_pool
 from laila.errors import NotFound
 from laila.pools import MemoryPool, PostgresPool
-from laila.tables.opening import open_pool
 
 from . import agent_driver
 from .agent_driver import FORK, SECRET, TIMEOUT, new_agent, serve

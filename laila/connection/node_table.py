@@ -8,6 +8,9 @@ from functools import partial
 from typing import Any
 
 from laila.codec import Buffer
+from laila.connection.pool_nodes import Node, PoolNodes, result_of
+from laila.coordination.lock_queue import NAMED_LOCKS, LockAnswers, LockCall, Reply, Submission
+from laila.coordination.table import StoredRow, Table, TableInfo, Waiters
 from laila.errors import BadConfig, LailaError, PeerLost, StorageError
 from laila.peering.futures import Future
 from laila.peering.policy import Policy, local
@@ -16,8 +19,6 @@ from laila.peering.verbs.lock_operations import lock_request
 from laila.peering.verbs.long_poll import MAX_HOLD
 from laila.peering.verbs.table_operations import MAX_KEYS, TABLE_SERVICE, TableRequest
 from laila.pools.backend import is_transient
-from laila.pools.lock_queue import NAMED_LOCKS, LockAnswers, LockCall, Reply, Submission
-from laila.pools.table import StoredRow, Table, TableInfo, Waiters
 from laila.replication import timeouts
 from laila.replication.addresses import NodesAddress
 from laila.replication.replica_table import ReplicaTable
@@ -26,7 +27,6 @@ from laila.system.files.extents import THRESHOLD
 from laila.system.files.reserve import is_full
 from laila.system.forks import PerProcess
 from laila.system.keyring import Secret
-from laila.tables.pool_nodes import Node, PoolNodes, result_of
 
 _Rows = list[tuple[str, bytes, bool] | None]
 _Await = Callable[[Future], None]

@@ -16,8 +16,8 @@ from collections.abc import Iterable, Sequence
 from msgspec.structs import replace
 
 from laila.codec import Buffer
-from laila.pools.lock_queue import LockCall, Reply, Submission
-from laila.pools.table import APPLICATION_SEPARATOR, StoredRow, Table, TableInfo
+from laila.coordination.lock_queue import LockCall, Reply, Submission
+from laila.coordination.table import APPLICATION_SEPARATOR, StoredRow, Table, TableInfo
 from laila.system.name_rules import is_application_name
 from laila.system.servers.server_address import with_application
 

@@ -13,10 +13,10 @@ from functools import partial
 from typing import TypeVar
 
 from laila.codec import Buffer
+from laila.coordination.lock_queue import LockCall, Reply, Submission
+from laila.coordination.table import ListedRow, StoredRow, Table, TableInfo
 from laila.errors import Closed, LailaError, OutcomeUnknown
 from laila.pools.backend import MAYBE_CHANGED, is_transient, may_have_run
-from laila.pools.lock_queue import LockCall, Reply, Submission
-from laila.pools.table import ListedRow, StoredRow, Table, TableInfo
 from laila.system.clock import SYSTEM, Clock
 from laila.system.servers import interrupts
 

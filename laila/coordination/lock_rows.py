@@ -16,7 +16,7 @@ from typing import Any, Protocol
 
 import msgspec
 
-from laila.pools.lock_queue import TOKENS_PER_SECOND, LockQueue
+from laila.coordination.lock_queue import TOKENS_PER_SECOND, LockQueue
 
 IDLE_AFTER = 60.0
 """Seconds after its last grant at which a free lock's row may go. Two readings of the clock differ by far less."""

@@ -19,11 +19,11 @@ from laila.system.name_rules import check_application_name
 from laila.system.servers.server_address import split
 
 if TYPE_CHECKING:
+    from laila.connection.retrying_table import RetryingTable
+    from laila.coordination.table import Table, TableInfo
     from laila.peering.policy import Policy
     from laila.pools.base import Pool
-    from laila.pools.table import Table, TableInfo
     from laila.system.identity import Identity
-    from laila.tables.retrying_table import RetryingTable
 
 Storage: TypeAlias = "str | os.PathLike[str] | Pool | TableSource"
 """A directory, a pool, the address of a pool, or a connection to one."""
@@ -34,7 +34,7 @@ _CHOICES = (
 
 
 class TableSource(ABC):
-    """What stores and agents need of a connection (laila/connection), which lends them its links."""
+    """What stores and agents need of a connection (laila/client.py), which lends them its links."""
 
     _keyring: Keyring | None
     _identity: Identity | None
@@ -101,15 +101,15 @@ def open_table(
         StorageError: The server does not answer, or has no safe conditional writes.
         LinkError: No node answers.
     """
-    from laila.tables.retrying_table import RetryingTable  # a store on a directory needs no pools
+    from laila.connection.retrying_table import RetryingTable  # a store on a directory needs no pools
 
     if isinstance(storage, TableSource):
         return storage._table(create=create)
     with contextlib.ExitStack() as opened:
         if isinstance(storage, str) and storage.startswith("laila://"):
-            from laila.pools.application_table import table_of
+            from laila.connection.node_table import NodeTable
+            from laila.coordination.application_table import table_of
             from laila.replication.addresses import DEFAULT_POOL, NodesAddress
-            from laila.tables.node_table import NodeTable
 
             address = NodesAddress.parse(storage, DEFAULT_POOL)
             table = table_of(
@@ -140,7 +140,7 @@ def table_opener(storage: Storage, secret: Secret | None) -> Callable[[], Retryi
 
 
 def _table_of_new_pool(opener: Callable[[], Pool]) -> RetryingTable:
-    from laila.tables.retrying_table import RetryingTable
+    from laila.connection.retrying_table import RetryingTable
 
     pool = opener()
     return RetryingTable(pool.table, on_close=pool.close)

@@ -12,13 +12,13 @@ from typing import TypeVar
 
 import pytest
 
+from laila.connection.opening import open_table
+from laila.coordination.application_table import keys_in, table_of
+from laila.coordination.table import ANY_VERSION, Table
 from laila.errors import Closed
 from laila.pools import Pool
-from laila.pools.application_table import keys_in, table_of
-from laila.pools.table import ANY_VERSION, Table
-from laila.tables.opening import open_table
+from tests.coordination.storages import POSTGRES, REDIS, S3, SEAWEEDFS, opened_storage
 from tests.peering.support import SECRET
-from tests.tables.storages import POSTGRES, REDIS, S3, SEAWEEDFS, opened_storage
 
 T = TypeVar("T")
 WHOLE_TABLES = ["memory", "files", "sqlite", "replicas", "nodes", REDIS, POSTGRES, S3, SEAWEEDFS]

@@ -19,12 +19,15 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from laila.connection.node_table import NodeTable
+from laila.connection.opening import TableSource, open_pool
+from laila.connection.retrying_table import MAX_OUTAGE, RetryingTable
 from laila.connection.sessions import NodesSession, Session
+from laila.coordination.application_table import table_of
 from laila.errors import BadConfig, BadValue, Closed, UnknownPeer
 from laila.peering.verbs.call_future import CallFuture, at_exit, log_unread_failures
 from laila.peering.verbs.memory_api import MemoryApi
 from laila.peering.verbs.versioned_calls import VersionedFuture
-from laila.pools.application_table import table_of
 from laila.pools.base import Pool
 from laila.replication.addresses import DEFAULT_POOL, NodesAddress, is_node
 from laila.system.closable import Closable
@@ -33,15 +36,12 @@ from laila.system.forks import PerProcess, connected, unlocked_in_child
 from laila.system.identity import client_identity
 from laila.system.keyring import Keyring, Secret, cluster_keyring
 from laila.system.servers.server_address import without_password
-from laila.tables.node_table import NodeTable
-from laila.tables.opening import TableSource, open_pool
-from laila.tables.retrying_table import MAX_OUTAGE, RetryingTable
 
 if TYPE_CHECKING:
     from laila.agents import DistributedAgent
+    from laila.connection.pool_nodes import PoolNodes
     from laila.locks import Lock, LockService
     from laila.stores.shared import SharedArtifactStore
-    from laila.tables.pool_nodes import PoolNodes
 
 STORE_ENV = "LAILA_STORE"
 _SERVERS = ("postgresql://", "postgres://", "s3://")

@@ -33,6 +33,7 @@ from typing import Any, Generic, NamedTuple, TypeVar
 import msgspec
 
 from laila.codec import Buffer
+from laila.coordination.table import TableInfo
 from laila.errors import (
     AccessDenied,
     BadConfig,
@@ -51,7 +52,6 @@ from laila.peering.policy import Policy
 from laila.peering.transport.link import Link
 from laila.peering.verbs.table_operations import TABLE_SERVICE, PoolOffer, TableRequest
 from laila.pools.backend import is_transient
-from laila.pools.table import TableInfo
 from laila.replication.addresses import DEFAULT_POOL, NodesAddress, is_usable, node_address, split_node
 from laila.replication.client import Client
 from laila.replication.links import Links, StillConnecting
@@ -62,7 +62,7 @@ from laila.system.keyring import Secret
 from laila.system.timers import call_later
 
 T = TypeVar("T")
-log = logging.getLogger("laila.tables")
+log = logging.getLogger("laila.connection")
 
 SURVEY_INTERVAL = 1.0
 REFRESH_INTERVAL = 5.0

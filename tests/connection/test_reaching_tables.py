@@ -11,6 +11,8 @@ from pathlib import Path
 import pytest
 
 import laila
+from laila.connection.opening import open_pool, open_table
+from laila.connection.retrying_table import MAX_OUTAGE
 from laila.errors import AccessDenied, BadConfig, BadValue, Busy, StorageError, UnknownPool, Unreachable
 from laila.locks import LockService, table_lock
 from laila.peering.peer import Peer
@@ -18,7 +20,7 @@ from laila.peering.verbs.long_poll import LongPolls
 from laila.peering.verbs.table_operations import TABLE_SERVICE
 from laila.pools import FilesystemPool, MemoryPool, SqlitePool
 from laila.pools.backends.s3 import S3Backend
-from laila.pools.table import PoolTable
+from laila.pools.pool_table import PoolTable
 from laila.replication.links import Links, StillConnecting
 from laila.system.authorities import credential
 from laila.system.clock import PAUSE_FACTOR
@@ -26,13 +28,11 @@ from laila.system.files.extents import THRESHOLD
 from laila.system.jitter import jitter
 from laila.system.keyring import Keyring, Role
 from laila.system.spool import Spool
-from laila.tables.opening import open_pool, open_table
-from laila.tables.retrying_table import MAX_OUTAGE
+from tests.coordination.storages import POSTGRES, REDIS, S3, opened_storage, serving
 from tests.peering.support import SECRET
 from tests.peering.support import node as listening_node
 from tests.support.clock import ManualClock
 from tests.support.waiting import wait_until
-from tests.tables.storages import POSTGRES, REDIS, S3, opened_storage, serving
 
 
 def test_calls_go_on_while_any_node_is_left(tmp_path: Path) -> None:
@@ -143,7 +143,7 @@ def test_a_large_value_waits_for_a_node_that_is_still_connecting(
             return connected_peer(links, node_address, **options)
 
         monkeypatch.setattr(Links, "peer", slow_peer)
-        monkeypatch.setattr("laila.tables.pool_nodes.COMPARISON_TIMEOUT", 60.0)
+        monkeypatch.setattr("laila.connection.pool_nodes.COMPARISON_TIMEOUT", 60.0)
         with open_table(address, SECRET) as table:
             assert table.put("tasks/a", None, bytes(THRESHOLD + 1))
 

@@ -9,21 +9,19 @@ expects to replace. That is enough for two workers to agree on who runs a task:
     table.put("tasks/image-1", ann, b"done by Ann")              # succeeds only if nobody has taken the task over
 
 A version never returns, even if a row gets its earlier value again. So a write that was delayed for an hour cannot
-succeed by accident, and one whose answer was lost can safely be sent again (tables/retrying_table.py).
+succeed by accident, and one whose answer was lost can safely be sent again (connection/retrying_table.py).
 
 Beside its value, which may be large, a row has a small *summary* that can be read by itself. The first byte of the
 summary is the row's *status byte*. It is cheaper still: a worker asks for those of hundreds of tasks in one request, to
 skip the finished ones.
 
-Rows are no entries: listings omit them, and they never expire. `PoolTable` below keeps them in any backend, and
-`ReplicaTable` on replicas. One conformance suite (tests/tables/test_table_conformance.py) tests every implementation.
+Rows are not entries: listings omit them, and they never expire. `PoolTable` keeps them in any backend of a pool, and
+`ReplicaTable` on replicas. tests/coordination/test_table_conformance.py tests every implementation.
 """
 
 from __future__ import annotations
 
-import hashlib
 import math
-import os
 from abc import abstractmethod
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -32,24 +30,15 @@ from itertools import islice
 from queue import Empty, SimpleQueue
 from typing import NamedTuple, TypeVar
 
-import msgspec
-
-from laila.codec import Buffer, Encoded
-from laila.errors import BadConfig, Busy, Closed, Corrupt, StorageError
-from laila.pools import record_format
-from laila.pools.backend import Backend, DatedListing, Searchable, Served, Tagged, before_change
-from laila.pools.changes import Changes
-from laila.pools.entries import record_digest
-from laila.pools.expiry import recent_time
-from laila.pools.ids import TABLE_ROW
-from laila.pools.lock_queue import LOCK_SPACES, LockCall, Reply, Submission
-from laila.pools.lock_queues import LockQueues
-from laila.pools.server_clock import ServerClock
-from laila.pools.subscriptions import Subscription, Wake
-from laila.system.buffers import readonly_view
+from laila.codec import Buffer
+from laila.coordination.lock_queue import LockCall, Reply, Submission
+from laila.coordination.lock_queues import LockQueues
+from laila.errors import Busy, Closed
 from laila.system.clock import SYSTEM, Clock, Pace
 from laila.system.closable import Closable
 from laila.system.display.store_argument import StoreArgument
+from laila.system.servers.server_clock import ServerClock
+from laila.system.subscriptions import Subscription, Wake
 
 T = TypeVar("T")
 
@@ -58,20 +47,8 @@ ANY_VERSION = "*"
 ARTIFACTS = "artifacts"
 """The space whose rows a replica also publishes as files."""
 APPLICATION_SEPARATOR = "@"
-"""Follows the space in the keys of an application: `tasks@shop/image-1` (pools/application_table.py)."""
-FORMAT = b"table 1"
+"""Follows the space in the keys of an application: `tasks@shop/image-1` (coordination/application_table.py)."""
 _CONTENT = (ARTIFACTS, "agents", "tasks", "removed")
-_IDENTITY = "table/identity"
-_PREFIX = "laila-"
-_HASHED = "#"
-_MAX_STEM = 240
-"""The longest key that is stored as it is.
-
-A longer key is replaced by its hash here, because S3 could not list it by its space otherwise.
-"""
-_DAMAGED = "damaged"
-"""The version of a damaged row in a backend without tags. It is good only for deleting the row."""
-_BYTE_VALUES = 256
 _SCAN_ROWS = 16
 _SCAN_BYTES = 1 << 20
 _MAX_CONFLICTS = 1000
@@ -196,7 +173,7 @@ class Table(Closable):
 
     def status_bytes(self, keys: Sequence[str]) -> list[int | None]:
         """Return the status byte of each row, or 0 if its summary is empty. Many rows need only a few requests."""
-        return [row and _status_byte(row.summary) for row in self.get(keys, values=False)]
+        return [row and status_byte_of(row.summary) for row in self.get(keys, values=False)]
 
     def summary(self, key: str) -> bytes | None:
         """Return the summary of a row, or None if there is no row. The version can cost a read of the value."""
@@ -350,278 +327,10 @@ class DirectTable(Table):
         self._waiters.end()
 
 
-class _Head(NamedTuple):
-    nonce: bytes
-    """A random value that makes each write unique.
-
-    Tags are digests, so without it an equal row would have its former version again.
-    """
-    key: str
-    summary: bytes
-
-
-class PoolTable(DirectTable):
-    """Rows as the records of a backend.
-
-    A listing of S3 shows no content, but it does show sizes. So each record is padded so that its size modulo 256
-    equals its status byte, and one listing answers `status_bytes` for a thousand rows.
-    """
-
-    def __init__(self, backend: Backend, changes: Changes, location: str) -> None:
-        super().__init__(location)
-        self.argument = backend.argument
-        self._changes = changes
-        self._backend = backend
-        self._tagged = with_tags(backend)
-
-    @property
-    def local_clock(self) -> Clock:
-        return self._backend.clock
-
-    def _new_lock_queues(self) -> LockQueues:
-        backend = self._backend
-        is_polled = isinstance(backend, DatedListing)
-        return LockQueues(self, self.local_clock, is_direct=isinstance(backend, Served), is_polled=is_polled)
-
-    def info(self) -> TableInfo:
-        if (info := self.stored_info()).id:
-            return info
-        try:
-            self.put(_IDENTITY, None, os.urandom(16), FORMAT)
-        except StorageError as error:
-            if error.reason not in ("EACCES", "EROFS"):
-                raise
-        return self.stored_info()
-
-    def stored_info(self) -> TableInfo:
-        (row,) = self.get([_IDENTITY])
-        if row is not None and row.summary != FORMAT:
-            raise BadConfig(
-                f"the artifacts and tasks in {self.location} have a format that this version of laila does not know; "
-                "use the version that wrote them, or another pool"
-            )
-        clock = self._backend.clock
-        resolution = clock.resolution if isinstance(clock, ServerClock) else 0.0
-        return TableInfo(bytes(row.value).hex() if row else "", resolution=resolution)
-
-    def time(self) -> float:
-        return recent_time(self._backend.clock)
-
-    def time_bounds(self) -> tuple[float, float]:
-        clock = self._backend.clock
-        if not isinstance(clock, ServerClock):
-            now = clock.wall()
-            return now, now
-        reading = clock.read()
-        return reading, reading + clock.resolution
-
-    def get(self, keys: Sequence[str], *, values: bool = True) -> list[StoredRow | None]:
-        stored = list(map(_record_key, keys))
-        if values:
-            return self._read(stored)
-        if not isinstance(self._backend, Tagged):
-            rows = {key: row._replace(value=b"") for key, row in self.scan(keys)}
-            return list(map(rows.get, keys))
-        tags = {key: tag for key, tag in zip(stored, self._tagged.tags(stored), strict=True) if tag}
-        heads = dict(zip(tags, self._heads(list(tags)), strict=True))
-        return [(head := heads.get(key)) and StoredRow(tags[key], head.summary) for key in stored]
-
-    def summary(self, key: str) -> bytes | None:
-        (head,) = self._heads([_record_key(key)])
-        return head and head.summary
-
-    def _heads(self, keys: Sequence[str]) -> list[_Head | None]:
-        """Return the head of each record. One that is too long for a peek, or damaged, is read with its value."""
-        heads = [peek and _head(peek[0]) for peek in self._backend.peek(keys)]
-        for at, head in enumerate(heads):
-            if head is not None and not head.key:
-                with suppress(Corrupt):
-                    (record,) = self._backend.read([keys[at]])
-                    heads[at] = record and _head(record.head)
-        return heads
-
-    def versions(self, keys: Sequence[str]) -> list[str | None]:
-        if isinstance(self._backend, Tagged):
-            return self._backend.tags(list(map(_record_key, keys)))
-        return super().versions(keys)
-
-    def _read(self, keys: Sequence[str]) -> list[StoredRow | None]:
-        try:
-            return [tagged and _row(*tagged) for tagged in self._tagged.read_tagged(keys)]
-        except Corrupt:
-            if len(keys) > 1:
-                return [self._read([key])[0] for key in keys]
-            if not isinstance(self._backend, Tagged):
-                return [StoredRow(_DAMAGED)]
-            return [StoredRow(tag) if tag else None for tag in self._tagged.tags(keys)]
-
-    def put(self, key: str, version: str | None, value: Buffer = b"", summary: bytes = b"") -> str | None:
-        if self._backend.swap_refusal:
-            raise BadConfig(self._backend.swap_refusal)
-        stored = _record_key(key)
-        head = msgspec.msgpack.encode(_Head(os.urandom(12), key, summary))
-        value = readonly_view(value)
-        size = record_format.packed_size(stored.encode(), Encoded(head, (value, b"")))
-        record = Encoded(head, (value, bytes((_status_byte(summary) - size) % _BYTE_VALUES)))
-        if version != ANY_VERSION:
-            written = self._tagged.write_tagged(stored, version, record)
-        else:
-            self._backend.write({stored: record})
-            written = ANY_VERSION
-        if written:
-            self._changes.notify([stored])
-        return written
-
-    def delete(self, key: str, version: str) -> bool:
-        stored = _record_key(key)
-        if version == ANY_VERSION or (version == _DAMAGED and self.get([key]) == [StoredRow(_DAMAGED)]):
-            deleted = bool(self._backend.remove([stored]))
-        else:
-            deleted = self._tagged.remove_tagged(stored, version)
-        if deleted:
-            self._changes.notify([stored])
-        return deleted
-
-    def subscribe(
-        self, key: str, version: str | None, seconds: float, wake: Wake, *, patient: bool = False
-    ) -> Subscription:
-        stored = _record_key(key)
-        hint = partial(wake, False)
-        self._changes.subscribe(stored, hint)
-        return Subscription(
-            partial(self._changes.remove, stored, hint), self._changes.pauses(patient=patient)
-        )
-
-    def has_changed(self, key: str, version: str | None) -> bool:
-        if isinstance(self._backend, Tagged):
-            return super().has_changed(key, version)
-        try:  # a large row is not read again and again for its digest
-            current = self._changes.read_unless(
-                lambda stored: self._tagged.read_tagged([stored])[0], _record_key(key), version
-            )
-        except Corrupt:
-            return version != _DAMAGED
-        return (current and current[1]) != version
-
-    def names(self, space: str, limit: int | None = None) -> list[str]:
-        prefix = f"{_PREFIX}{space}/"
-        names = {key[len(prefix) : -len(TABLE_ROW)] for key in islice(self._rows_from(prefix), limit)}
-        hashed = [name for name in names if name.startswith(_HASHED)]
-        heads = self._heads([prefix + name + TABLE_ROW for name in hashed]) if hashed else ()
-        long_names = [head.key.partition("/")[2] for head in heads if head]
-        return sorted([*names.difference(hashed), *filter(None, long_names)])
-
-    def listing(self, space: str) -> list[ListedRow]:
-        if not isinstance(self._backend, DatedListing):
-            return super().listing(space)
-        prefix = f"{_PREFIX}{space}/"
-        rows = {}
-        for key, size, written_before in self._backend.dates_from(prefix):
-            if key.startswith(prefix) and key.endswith(TABLE_ROW):
-                name = key[len(prefix) : -len(TABLE_ROW)]
-                rows[name] = ListedRow(name, size % _BYTE_VALUES, written_before)
-        if any(name.startswith(_HASHED) for name in rows):
-            return [rows.get(name, ListedRow(name)) for name in self.names(space)]
-        return sorted(rows.values())
-
-    def applications(self, space: str) -> list[str]:
-        prefix = f"{_PREFIX}{space}{APPLICATION_SEPARATOR}"
-        return sorted({key.removeprefix(prefix).partition("/")[0] for key in self._rows_from(prefix)})
-
-    def _rows_from(self, prefix: str) -> Iterator[str]:
-        """Yield the keys of the records that are rows, and begin with this prefix."""
-        for key in self._tagged.keys_from(prefix):
-            if key.startswith(prefix) and key.endswith(TABLE_ROW):
-                yield key
-
-    def status_bytes(self, keys: Sequence[str]) -> list[int | None]:
-        return [size and size % _BYTE_VALUES for size in self._tagged.sizes(list(map(_record_key, keys)))]
-
-
 def space_of(key: str) -> str:
     """Return the space of a key, whichever application it belongs to."""
     return key.partition("/")[0].partition(APPLICATION_SEPARATOR)[0]
 
 
-def lock_records(backend: Backend) -> set[str]:
-    """Return the keys of the records that locks need: their rows, and the identity by which clients know the table."""
-    prefixes = tuple(_PREFIX + space for space in LOCK_SPACES)
-    keys = {
-        key
-        for key in with_tags(backend).keys_from(_PREFIX)
-        if key.startswith(prefixes) and key.endswith(TABLE_ROW)
-    }
-    if keys:
-        keys.add(_record_key(_IDENTITY))
-    return keys
-
-
-def with_tags(backend: Backend) -> Tagged:
-    """Return a backend's own tags, or else the digests of its records."""
-    return backend if isinstance(backend, Tagged) else _Digests(backend)
-
-
-class _Digests(Tagged):
-    """Tags for any backend, at the cost of reading a record before it is changed."""
-
-    def __init__(self, backend: Backend) -> None:
-        self._backend = backend
-
-    def read_tagged(self, keys: Sequence[str]) -> list[tuple[Encoded, str] | None]:
-        return [record and (record, record_digest(record)) for record in self._backend.read(keys)]
-
-    def tags(self, keys: Sequence[str]) -> list[str | None]:
-        return [tagged and tagged[1] for tagged in self.read_tagged(keys)]
-
-    def sizes(self, keys: Sequence[str]) -> list[int | None]:
-        records = (
-            self._backend.read([key])[0] if exists else None
-            for key, exists in zip(keys, self._backend.find(keys), strict=True)
-        )
-        return [
-            record and record_format.packed_size(key.encode(), record)
-            for key, record in zip(keys, records, strict=True)
-        ]
-
-    def write_tagged(self, key: str, tag: str | None, record: Encoded) -> str | None:
-        return record_digest(record) if self._swap(key, tag, record) else None
-
-    def remove_tagged(self, key: str, tag: str) -> bool:
-        return self._swap(key, tag, None)
-
-    def _swap(self, key: str, tag: str | None, after: Encoded | None) -> bool:
-        if tag is None:
-            return self._backend.swap(key, None, after)
-        with before_change():
-            (current,) = self.read_tagged([key])
-        return current is not None and current[1] == tag and self._backend.swap(key, current[0], after)
-
-    def keys_from(self, prefix: str) -> list[str]:
-        backend = self._backend
-        return list(backend.keys_named(prefix)) if isinstance(backend, Searchable) else backend.keys()
-
-
-def _record_key(key: str) -> str:
-    space, _, name = key.partition("/")
-    stored = f"{_PREFIX}{key}{TABLE_ROW}"
-    is_long = 3 * len(stored.encode()) > _MAX_STEM and record_format.file_name(
-        stored.encode(), _MAX_STEM
-    ).endswith(record_format.HASHED_SUFFIX)
-    if is_long or name.startswith(_HASHED):
-        return f"{_PREFIX}{space}/{_HASHED}{hashlib.sha256(name.encode()).hexdigest()}{TABLE_ROW}"
-    return stored
-
-
-def _head(data: bytes) -> _Head:
-    try:
-        return msgspec.msgpack.decode(data, type=_Head)
-    except (msgspec.DecodeError, UnicodeError):
-        return _Head(b"", "", b"")
-
-
-def _row(record: Encoded, tag: str) -> StoredRow:
-    return StoredRow(tag, _head(record.head).summary, record.buffers[0] if record.buffers else b"")
-
-
-def _status_byte(summary: bytes) -> int:
+def status_byte_of(summary: bytes) -> int:
     return summary[0] if summary else 0

@@ -34,8 +34,7 @@ from typing import Any, NamedTuple, Protocol
 
 import msgspec
 
-from laila.errors import Busy, LailaError
-from laila.pools.lock_queue import (
+from laila.coordination.lock_queue import (
     MAX_REQUESTS,
     NAMED_LOCKS,
     WANTED_EXCLUSIVELY,
@@ -47,7 +46,16 @@ from laila.pools.lock_queue import (
     Requester,
     Submission,
 )
-from laila.pools.lock_rows import IDLE_AFTER, Rows, decode_queue, encode_queue, space_of, sweep, token_floor
+from laila.coordination.lock_rows import (
+    IDLE_AFTER,
+    Rows,
+    decode_queue,
+    encode_queue,
+    space_of,
+    sweep,
+    token_floor,
+)
+from laila.errors import Busy, LailaError
 from laila.system import forks
 from laila.system.clock import SYSTEM, Clock
 from laila.system.jitter import jitter
