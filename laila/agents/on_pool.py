@@ -46,6 +46,8 @@ from laila.system.servers.interrupts import clean_up
 log = logging.getLogger("laila.agents")
 AGENTS = "agents"
 TASKS = "tasks"
+CONTENT_SPACES = (rows.ARTIFACTS, rows.REMOVALS, AGENTS, TASKS)
+"""The spaces whose rows show that a table has a store."""
 _LEASES = "leases"
 _KEPT = "kept"
 _MAX_REMEMBERED = 10_000

@@ -7,13 +7,13 @@ from collections.abc import Iterable, Sequence
 from functools import partial
 from pathlib import Path
 
-from laila.agents.on_pool import TASKS, PoolStorage, records_in
+from laila.agents.on_pool import CONTENT_SPACES, TASKS, PoolStorage, records_in
 from laila.artifacts import Artifact, TrustSet
 from laila.backup.archive import PLAIN_FILES, REMOVAL, backup_name
 from laila.backup.dump import Dump
 from laila.backup.site import Site
 from laila.coordination.application_table import ApplicationTable, keys_in, split_application
-from laila.coordination.table import ARTIFACTS, StoredRow, Table
+from laila.coordination.table import StoredRow, Table
 from laila.errors import BadConfig, Corrupt, LimitExceeded
 from laila.pools.base import Pool
 from laila.pools.ids import APPLICATION_ENTRY, NO_ENTRIES, split_application_entry
@@ -42,7 +42,6 @@ _GROUP_BYTES = 256 << 10
 _NO_ENTRIES = tuple(f"{end}{mark}".encode() for end in NO_ENTRIES for mark in ("", APPLICATION_ENTRY))
 _APPLICATION_ENTRY = APPLICATION_ENTRY.encode()
 _NO_ROW = ENTRY
-_REMOVED = "removed"
 _PLAIN = "plain"
 
 
@@ -72,14 +71,14 @@ class TableSite(Site):
     def exists(self) -> bool:
         return (
             bool(self._entries_at)
-            or self._table.has_store()
+            or self._table.is_in_use(CONTENT_SPACES)
             or (self.pool is not None and self.pool.count() > 0)
         )
 
     def export(self, dump: Dump) -> None:
         dump.trust.learn(rows.certificates(self._table))
-        self._export_together(dump, keys_in(self._table, (TASKS, _REMOVED, _PLAIN)))
-        for key in keys_in(self._table, [ARTIFACTS]):  # they may have any size
+        self._export_together(dump, keys_in(self._table, (TASKS, rows.REMOVALS, _PLAIN)))
+        for key in keys_in(self._table, [rows.ARTIFACTS]):  # they may have any size
             self._export_alone(dump, key)
         if self.pool is not None:
             dump.add_entries(self.pool.backend)
@@ -108,7 +107,7 @@ class TableSite(Site):
             (row,) = self._table.get([key])
         except LimitExceeded as error:
             application, own_key = split_application(key)
-            dump.skip_oversized(backup_name(application, own_key.removeprefix(f"{ARTIFACTS}/")), error)
+            dump.skip_oversized(backup_name(application, own_key.removeprefix(f"{rows.ARTIFACTS}/")), error)
             return
         if row is not None:
             _export_row(dump, key, row)
@@ -144,7 +143,7 @@ class TableSite(Site):
         self._store.remove(name)
 
     def add_removal(self, name: str, last: VersionSummary) -> None:
-        self._table.put(f"{_REMOVED}/{name}", None, summary=last.packed())
+        self._table.put(f"{rows.REMOVALS}/{name}", None, summary=last.packed())
 
     def add_plain_files(self, name: str, file_ids: Sequence[str]) -> None:
         archive = PlainFileRows(self._table, name)
@@ -237,11 +236,11 @@ def _export_row(dump: Dump, key: str, row: StoredRow) -> None:
     if application and not is_application_name(application):  # no address leads to such a row
         return
     space, _, name = own_key.partition("/")
-    if space == ARTIFACTS:
+    if space == rows.ARTIFACTS:
         dump.add_artifact(name, partial(rows.verified, name, row.value, None), application)
     elif space == TASKS:
         dump.add_task(name, records_in(row), application=application)
-    elif space == _REMOVED and rows.signer_of(row):
+    elif space == rows.REMOVALS and rows.signer_of(row):
         dump.add_row(backup_name(application, REMOVAL + name), row.summary)
     elif space == _PLAIN:
         dump.add_row(backup_name(application, PLAIN_FILES + name), row.value)

@@ -91,6 +91,7 @@ def connected_storage(arguments: argparse.Namespace, text: str) -> Iterator[Stor
 
 def require_store(storage: Storage, secret: Secret | None = None) -> None:
     """Raise NotFound unless a program has used this storage. It changes nothing there."""
+    from laila.agents.on_pool import CONTENT_SPACES
     from laila.connection.opening import directory_of, open_table
     from laila.stores.shared.store_directory import has_store
     from laila.system.keyring import cluster_keyring
@@ -100,7 +101,7 @@ def require_store(storage: Storage, secret: Secret | None = None) -> None:
             raise no_store(str(path))
         return
     with open_table(storage, cluster_keyring(secret), create=False) as table:
-        if not table.has_store():
+        if not table.is_in_use(CONTENT_SPACES):
             raise no_store(table.location)
 
 

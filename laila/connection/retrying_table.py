@@ -114,8 +114,8 @@ class RetryingTable(Table):
     def stored_info(self) -> TableInfo:
         return self._info or self._repeat(self._table.stored_info)
 
-    def has_store(self) -> bool:
-        return self._repeat(self._table.has_store)
+    def is_in_use(self, spaces: Sequence[str]) -> bool:
+        return self._repeat(lambda: self._table.is_in_use(spaces))
 
     def time(self) -> float:
         return self._repeat(self._table.time)

@@ -72,8 +72,8 @@ class ApplicationTable(Table):
     def stored_info(self) -> TableInfo:
         return self._own_info(self._table.stored_info())
 
-    def has_store(self) -> bool:
-        return self.has_content()  # every name has an id, even a mistyped one
+    def is_in_use(self, spaces: Sequence[str]) -> bool:
+        return self.has_rows(spaces)  # every name has an id, even a mistyped one
 
     def _own_info(self, info: TableInfo) -> TableInfo:
         if not info.id:

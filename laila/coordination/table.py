@@ -44,11 +44,10 @@ T = TypeVar("T")
 
 ANY_VERSION = "*"
 """Makes a write unconditional."""
-ARTIFACTS = "artifacts"
+FILE_SPACE = "artifacts"
 """The space whose rows a replica also publishes as files."""
 APPLICATION_SEPARATOR = "@"
 """Follows the space in the keys of an application: `tasks@shop/image-1` (coordination/application_table.py)."""
-_CONTENT = (ARTIFACTS, "agents", "tasks", "removed")
 _SCAN_ROWS = 16
 _SCAN_BYTES = 1 << 20
 _MAX_CONFLICTS = 1000
@@ -115,13 +114,13 @@ class Table(Closable):
         """Describe the table without changing it, so a new one has no id. Raises like `info`."""
         return self.info()
 
-    def has_store(self) -> bool:
-        """Return whether any program has used the table. This changes nothing."""
-        return bool(self.stored_info().id) or self.has_content()
+    def is_in_use(self, spaces: Sequence[str]) -> bool:
+        """Return whether any program has used the table, which may show only in these spaces. This changes nothing."""
+        return bool(self.stored_info().id) or self.has_rows(spaces)
 
-    def has_content(self) -> bool:
-        """Return whether there are rows of artifacts, agents or tasks."""
-        return any(self.names(space, 1) or self.applications(space) for space in _CONTENT)
+    def has_rows(self, spaces: Sequence[str]) -> bool:
+        """Return whether any of these spaces has a row, also of an application."""
+        return any(self.names(space, 1) or self.applications(space) for space in spaces)
 
     @abstractmethod
     def time(self) -> float:

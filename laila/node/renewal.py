@@ -14,13 +14,14 @@ from laila.agents.signed_files import MAX_FILE
 from laila.artifacts import TrustSet
 from laila.artifacts.trust import Renewed
 from laila.coordination.application_table import keys_in
-from laila.coordination.table import ARTIFACTS, Table, space_of
+from laila.coordination.table import Table, space_of
 from laila.errors import LailaError, MixedReplicas
 from laila.replication.addresses import Location
 from laila.replication.opening import await_store, open_client
 from laila.replication.replica_table import ReplicaTable
 from laila.replication.storage.directory import Directory
 from laila.stores import rows
+from laila.stores.rows import ARTIFACTS
 from laila.stores.shared import certificate_file
 from laila.system.keyring import Keyring
 

@@ -5,7 +5,6 @@ This is the one place that chooses between systems.
 
 from __future__ import annotations
 
-import json
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -65,7 +64,7 @@ def load(name_or_file: str, nodes: int | None = None, *, context: str = "") -> T
         return from_toml(topology_file.read(path), source=str(path), context=context)
     name = node_name(path.resolve().parent.name)  # as compose names a project
     files = [str(one.absolute()) for one in paths] if len(paths) > 1 else path.name
-    return from_toml(f'name = "{name}"\ncompose = {json.dumps(files, ensure_ascii=False)}', source=str(path))
+    return _from_table(topology_file.resolve({"name": name, "compose": files}, str(path)), str(path))
 
 
 def from_toml(text: str, *, source: str = "topology", context: str = "") -> Topology:
@@ -77,6 +76,10 @@ def from_toml(text: str, *, source: str = "topology", context: str = "") -> Topo
     table = topology_file.parse(text, source)
     if context and "kubernetes" in table:
         table["kubernetes"]["context"] = context
+    return _from_table(table, source)
+
+
+def _from_table(table: dict[str, Any], source: str) -> Topology:
     name = table.pop("system", "")
     if not isinstance(name, str):
         raise BadConfig(f"{source}: `system` must be a string, not {name!r}")

@@ -11,7 +11,7 @@ from laila.coordination.lock_queue import LOCK_SPACES
 from laila.coordination.table import (
     ANY_VERSION,
     APPLICATION_SEPARATOR,
-    ARTIFACTS,
+    FILE_SPACE,
     DirectTable,
     StoredRow,
     TableInfo,
@@ -33,13 +33,13 @@ _UPKEEP = ("certificates", "plain", "removed", *LOCK_SPACES)
 def replica_key(key: str) -> bytes:
     """Return the key under which the replicas have a row of the table."""
     space, _, name = key.partition("/")
-    return FILE + (name + FILE_SUFFIX).encode() if space == ARTIFACTS else ROW + key.encode()
+    return FILE + (name + FILE_SUFFIX).encode() if space == FILE_SPACE else ROW + key.encode()
 
 
 def table_key(key: bytes) -> str:
     """Return the table's key for one of the replicas that begins with `FILE` or `ROW`."""
     text = key[1:].decode()
-    return f"{ARTIFACTS}/{text.removesuffix(FILE_SUFFIX)}" if key.startswith(FILE) else text
+    return f"{FILE_SPACE}/{text.removesuffix(FILE_SUFFIX)}" if key.startswith(FILE) else text
 
 
 def revision_of(version: str | None) -> int | None:
@@ -95,7 +95,7 @@ class ReplicaTable(DirectTable):
         return result is not None and result.deleted > 0
 
     def names(self, space: str, limit: int | None = None) -> list[str]:
-        prefix = FILE if space == ARTIFACTS else replica_key(f"{space}/")
+        prefix = FILE if space == FILE_SPACE else replica_key(f"{space}/")
         return sorted(self._client().scan(prefix, name_of, first_page=limit is not None)[:limit])
 
     def applications(self, space: str) -> list[str]:

@@ -20,7 +20,7 @@ from laila.artifacts.input_buffer import InputBuffer
 from laila.artifacts.signing import certify, verify_signature
 from laila.artifacts.trust import KEY_SIZE, CertifiedKey, unpack_certificates
 from laila.codec import Buffer
-from laila.coordination.table import ANY_VERSION, ARTIFACTS, StoredRow, Table
+from laila.coordination.table import ANY_VERSION, FILE_SPACE, StoredRow, Table
 from laila.errors import ArtifactCorrupt, RolledBack
 from laila.stores import lineage
 from laila.stores.keys import SAMPLE, StoreKeys
@@ -31,6 +31,9 @@ from laila.system.identity import Identity
 from laila.system.keyring import Secret
 from laila.system.scratch import temporary_map
 
+ARTIFACTS = FILE_SPACE
+REMOVALS = "removed"
+"""The space that has the summary of each removed artifact's last version."""
 IN_MEMORY = 16 << 20
 """The size up to which a version is kept in memory. A larger one is in an anonymous file in TMPDIR."""
 CERTIFICATES = "certificates"

@@ -36,7 +36,7 @@ from weakref import WeakKeyDictionary
 from laila.artifacts import Artifact, Version
 from laila.codec import Buffer
 from laila.coordination.lock_queue import EDIT_LOCKS, SAVE_LOCKS, WANTED_EXCLUSIVELY
-from laila.coordination.table import ANY_VERSION, ARTIFACTS, StoredRow, Table
+from laila.coordination.table import ANY_VERSION, StoredRow, Table
 from laila.errors import (
     AlreadyPublished,
     ArtifactCorrupt,
@@ -134,7 +134,7 @@ class TableStore:
         return self.table.status_bytes([key_of(name)]) != [None]
 
     def names(self) -> list[str]:
-        return self.table.names(ARTIFACTS)
+        return self.table.names(rows.ARTIFACTS)
 
     def holder(self, name: str) -> Holder | None:
         return self._edit_locks.lock(name).holder()
@@ -173,7 +173,7 @@ class TableStore:
         """Make an artifact the next version. Raises LockLost unless `hold` is still held."""
         lineage.require_name(name, artifact)
         before = artifact._detached()
-        keys = key_of(name), f"{SAVE_LOCKS}/{name}", f"removed/{name}"
+        keys = key_of(name), f"{SAVE_LOCKS}/{name}", f"{rows.REMOVALS}/{name}"
         loaded = lineage.origin_digest(artifact, self.table.info().id, name)
         with contextlib.ExitStack() as stack:
             has_precedence = False
@@ -212,7 +212,7 @@ class TableStore:
                 self.keys.require_certificate(name, signer[1])
             if hold is not None:
                 hold.confirm()
-            self.table.put(f"removed/{name}", ANY_VERSION, summary=row.summary)
+            self.table.put(f"{rows.REMOVALS}/{name}", ANY_VERSION, summary=row.summary)
             if self.table.delete(key_of(name), row.version):
                 return
 

@@ -138,6 +138,7 @@ def renew(arguments: argparse.Namespace) -> None:
 
 def _renew_at(address: str, secrets: Sequence[str], policy: Policy) -> tuple[str, Renewed]:
     """Renew a node's replica or a pool. Return its location, which has no password, and the result."""
+    from laila.agents.on_pool import CONTENT_SPACES
     from laila.connection.opening import open_table
     from laila.node.renewal import TableRenewal, renew_replicas
     from laila.replication.addresses import DEFAULT_POOL, NodesAddress, is_node
@@ -151,7 +152,7 @@ def _renew_at(address: str, secrets: Sequence[str], policy: Policy) -> tuple[str
         open_storage(address) as storage,
         open_table(storage, Keyring(secrets), policy, create=False) as table,
     ):
-        if not table.has_store():
+        if not table.is_in_use(CONTENT_SPACES):
             raise no_store(table.location)
         return table.location, TableRenewal(table).renew(secrets)
 

@@ -78,7 +78,12 @@ def read(path: Path) -> str:
 
 def parse(text: str, source: str) -> dict[str, Any]:
     """Parse TOML to a resolved table: relative paths are relative to the file `source`. Raises BadConfig."""
-    table = _resolve_paths(parse_toml(text, source), Path(source).parent)
+    return resolve(parse_toml(text, source), source)
+
+
+def resolve(table: Table, source: str) -> dict[str, Any]:
+    """Return a table in which the paths that were relative to the file `source` are absolute. Raises BadConfig."""
+    table = _resolve_paths(table, Path(source).parent)
     if "uses_real_storage" in table:
         raise BadConfig(f"{source}: a file cannot allow writes to real storage; use --use-real-storage")
     if "kubernetes" in table:
