@@ -47,7 +47,7 @@ x-environment: &environment
   LAILA_SECRET_FILE: /run/secrets/laila_secret
   # `cluster` is the same on all nodes; the other pools belong to one node.
   LAILA_POOLS: "scratch=memory,durable=sqlite:/var/lib/laila/durable.sqlite,files=filesystem:/var/lib/laila/files,\
-    cluster=replicated:store@node1:7400+node2:7400+node3:7400"
+    cluster=laila://node1:7400,node2:7400,node3:7400/store"
   LAILA_REPLICAS: store=/var/lib/laila/replica # laila://node1:7400/store and so on
   LAILA_STORE: laila://node1:7400,node2:7400,node3:7400/store # for `laila replicas` and `laila backup`
   LAILA_GRACE: "10"

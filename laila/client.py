@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from laila.connection.node_table import NodeTable
-from laila.connection.opening import TableSource, open_pool
+from laila.connection.opening import TableSource, is_store_address, open_pool
 from laila.connection.retrying_table import MAX_OUTAGE, RetryingTable
 from laila.connection.sessions import NodesSession, Session
 from laila.coordination.application_table import table_of
@@ -29,6 +29,7 @@ from laila.peering.verbs.call_future import CallFuture, at_exit, log_unread_fail
 from laila.peering.verbs.memory_api import MemoryApi
 from laila.peering.verbs.versioned_calls import VersionedFuture
 from laila.pools.base import Pool
+from laila.pools.schemes import server_kind
 from laila.replication.addresses import DEFAULT_POOL, NodesAddress, is_node
 from laila.system.closable import Closable
 from laila.system.display.prompt import Facts
@@ -44,7 +45,6 @@ if TYPE_CHECKING:
     from laila.stores.shared import SharedArtifactStore
 
 STORE_ENV = "LAILA_STORE"
-_SERVERS = ("postgresql://", "postgres://", "s3://")
 _EXAMPLES = "laila://HOST:PORT/cluster/APPLICATION, postgresql://USER@HOST/DATABASE or s3://BUCKET/PREFIX"
 
 
@@ -345,7 +345,7 @@ def _checked_address(address: object) -> str:
         address = os.environ.get(STORE_ENV, "").strip()
         if not address:
             raise BadConfig(f"no address was given; set {STORE_ENV} to one like {_EXAMPLES}")
-    if not isinstance(address, str) or not (is_node(address) or address.startswith(_SERVERS)):
+    if not isinstance(address, str) or not is_store_address(address):
         raise BadConfig(f"laila.connect takes an address like {_EXAMPLES}")  # this one may hold a password
     return address
 
@@ -369,7 +369,7 @@ def _unpickle(pickled: _Pickled) -> Connection:
 def _with_own_password(address: str) -> str:
     """Return this process's LAILA_STORE if it is this address with a password, and otherwise the address."""
     own = os.environ.get(STORE_ENV, "").strip()
-    return own if own.startswith(_SERVERS) and without_password(own) == address else address
+    return own if server_kind(own) and without_password(own) == address else address
 
 
 def _if_present(path: Path | None) -> Path | None:

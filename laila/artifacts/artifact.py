@@ -803,8 +803,6 @@ class Artifact(Versioned):
             other._drafts.append(replace(item, block_id=uuid.uuid4().bytes, timestamp=now_us()))
         return other
 
-    # These are for laila.stores, which signs a copy before it knows whether the save will succeed.
-
     def _as_loaded(self) -> Artifact:
         """Return a second object for the file last loaded or saved, without parsing or verifying it again."""
         other = Artifact(self._identity)
@@ -1060,14 +1058,6 @@ class Artifact(Versioned):
         self._next_version = None if self._next_version is requested else self._next_version
         self._findings = None
         self._written_valid = False
-
-
-def require_artifact(method: str, value: object) -> None:
-    """Raise BadValue unless `value`, passed to this method of a store, is an artifact."""
-    if not isinstance(value, Artifact):
-        raise BadValue(
-            f"{method} takes an artifact, such as one from create_maif(), not {type(value).__name__}"
-        )
 
 
 def _marks_private(block: PendingBlock) -> bool:

@@ -41,7 +41,7 @@ from typing import IO
 
 import msgspec
 
-from laila.artifacts import Artifact, Signer, TrustSet
+from laila.artifacts import Artifact, Signer, TrustSet, storing
 from laila.artifacts.signing import verify_signature
 from laila.artifacts.trust import raw_key
 from laila.codec import Buffer, Encoded
@@ -142,7 +142,7 @@ class BackupWriter:
 
     def add_artifact(self, name: str, artifact: Artifact) -> None:
         """Append a verified artifact."""
-        self._add(name.encode(), bytes.fromhex(artifact.digest), [artifact._file_bytes()])
+        self._add(name.encode(), bytes.fromhex(artifact.digest), [storing.file_bytes(artifact)])
         self.add_signer(artifact.signer or "", artifact.certificate)
         self.summary.artifacts += 1
 

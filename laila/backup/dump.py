@@ -12,7 +12,7 @@ import msgspec
 
 from laila.agents.signatures import Signatures
 from laila.agents.task_logs import Record
-from laila.artifacts import Artifact, Signer, TrustSet
+from laila.artifacts import Artifact, Signer, TrustSet, storing
 from laila.backup.archive import (
     TASK,
     UNSETTLED,
@@ -80,7 +80,7 @@ class Dump:
         try:
             check_name("artifact", name)
             artifact = load()
-            artifact._require(self.trust)
+            storing.require_valid(artifact, self.trust)
         except ArtifactNotFound:  # it was removed after the listing
             return
         except UntrustedSigner as error:

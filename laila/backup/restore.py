@@ -20,7 +20,7 @@ from laila.agents.records import Claim, Failure
 from laila.agents.signatures import Signatures
 from laila.agents.task_logs import Record
 from laila.agents.tasks import Tasks
-from laila.artifacts import TrustSet
+from laila.artifacts import TrustSet, storing
 from laila.backup.archive import (
     PLAIN_FILES,
     REMOVAL,
@@ -125,7 +125,7 @@ class _Restore:
         for name in self._digests.keys() & self._site.names():
             try:
                 stored = self._site.read(name)
-                stored._require()
+                storing.require_valid(stored)
             except FileNotFoundError:
                 continue
             except ArtifactError:

@@ -8,7 +8,7 @@ from functools import partial
 from pathlib import Path
 
 from laila.agents.on_pool import CONTENT_SPACES, TASKS, PoolStorage, records_in
-from laila.artifacts import Artifact, TrustSet
+from laila.artifacts import Artifact, TrustSet, storing
 from laila.backup.archive import PLAIN_FILES, REMOVAL, backup_name
 from laila.backup.dump import Dump
 from laila.backup.site import Site
@@ -133,7 +133,7 @@ class TableSite(Site):
     def add(self, artifacts: Sequence[tuple[str, Artifact]]) -> None:
         for name, artifact in artifacts:
             self._table.put(
-                key_of(name), None, artifact._file_bytes(), rows.summary_of(artifact, self.keys.signer)
+                key_of(name), None, storing.file_bytes(artifact), rows.summary_of(artifact, self.keys.signer)
             )
 
     def replace(self, name: str, artifact: Artifact) -> None:
@@ -197,7 +197,10 @@ class ReplicaSite(TableSite):
         for name, artifact in artifacts:
             summary = rows.summary_of(artifact, self.keys.signer)
             batch.put(
-                replica_key(key_of(name)), Value([artifact._file_bytes()]), summary=summary, replace=False
+                replica_key(key_of(name)),
+                Value([storing.file_bytes(artifact)]),
+                summary=summary,
+                replace=False,
             )
         self._client.commit(batch)
 

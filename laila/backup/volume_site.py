@@ -12,7 +12,7 @@ from pathlib import Path
 
 from laila.agents.on_volume import VolumeStorage
 from laila.agents.signed_files import SUMMARY, AgentFiles
-from laila.artifacts import Artifact, TrustSet, create_maif
+from laila.artifacts import Artifact, TrustSet, create_maif, storing
 from laila.artifacts.signing import agent_id_of, certify
 from laila.backup.archive import PLAIN_FILES, REMOVAL
 from laila.backup.dump import Dump
@@ -142,7 +142,7 @@ class VolumeSite(Site, Closable):
 
     def add(self, artifacts: Sequence[tuple[str, Artifact]]) -> None:
         for name, artifact in artifacts:
-            self._add_file(name, self._files.artifact(name), artifact._file_bytes())
+            self._add_file(name, self._files.artifact(name), storing.file_bytes(artifact))
 
     def replace(self, name: str, artifact: Artifact) -> None:
         self._store.save(name, artifact)

@@ -9,7 +9,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from laila.artifacts import Artifact, Finding, TrustSet, load_maif
+from laila.artifacts import Artifact, Finding, TrustSet, load_maif, storing
 from laila.artifacts.contents import VALUE_TYPE
 from laila.cli.command import Command, command, group, option, trust_options
 from laila.cli.output import print_result, trust_set, when
@@ -125,7 +125,7 @@ def _show(artifact: Artifact, intact: bool, verdict: str) -> View:
     title = f"artifact of {plain(artifact.agent_id)}{named}\n{verdict}; saved {when(artifact.modified)}"
     if not intact:
         return {"items": []}, title, ["its content is not shown, because the artifact is damaged"]
-    items = [_row(item) for item in artifact._previews()]
+    items = [_row(item) for item in storing.previews(artifact)]
     rows = [
         [str(item["index"]), item["type"], size(item["bytes"]), plain(item["title"]), plain(item["preview"])]
         for item in items

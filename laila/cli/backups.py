@@ -37,6 +37,7 @@ from laila.cli.output import ProgressBar, print_result, when
 from laila.cli.replicas import credentials, open_replicas
 from laila.cli.storages import (
     NODES_OPTIONS,
+    REPLICAS,
     STORAGE_HELP,
     connected_storage,
     named_store,
@@ -132,6 +133,8 @@ def _open_site(arguments: argparse.Namespace, *, restoring: bool = False) -> Ite
 
 def _names_replica_directories(store: str) -> bool:
     """Return whether an argument is a list of directories, or one directory that is a replica."""
+    if store.startswith(REPLICAS):
+        return True
     if names_pool(store):
         return False
     if "," in store and not Path(store).is_dir():
@@ -344,7 +347,7 @@ def verify(arguments: argparse.Namespace) -> None:
 @command(
     "Verify a backup, then write its artifacts, tasks and entries, with their signatures and version numbers. If the\n"
     "listed replicas are blank, they become the members of a new store; there may be any number of them. One blank\n"
-    "directory becomes a shared directory, or with a comma after it a replica. If the storage has another version of\n"
+    "directory becomes a shared directory, or with replicas:DIR a replica. If the storage has another version of\n"
     "any of the backup's names, nothing is written until you choose what happens to those. Names that are not in the\n"
     "backup stay as they are. After an interruption, run the command again.\n"
     + _HELP.format(

@@ -19,6 +19,7 @@ from laila.cli.command import UsageError, command, option
 from laila.cli.identity import IDENTITY_OPTION, command_policy
 from laila.cli.output import print_result
 from laila.cli.storages import STORE_ENV
+from laila.connection.opening import is_store_address
 from laila.errors import BadConfig, BadName, BadValue, LailaError, LockLost, LockTimeout
 from laila.locks import Lock, LockService, connect, lock_directory
 from laila.locks.exclusive_run.guard import NOT_EXECUTABLE, NOT_FOUND
@@ -139,7 +140,7 @@ def _address(arguments: argparse.Namespace) -> str:
     if not _names_store(arguments):
         return str(arguments.locks or os.environ[_LOCKS_ENV])
     store: str = arguments.store or os.environ.get(STORE_ENV, "").strip()
-    if not store.startswith(("laila://", "postgresql://", "postgres://", "s3://")):
+    if not is_store_address(store):
         raise UsageError(
             f"set --store or {STORE_ENV} to the address of nodes, PostgreSQL or S3, such as "
             f"laila://laila:7400/cluster; or name a directory or another service with --locks or {_LOCKS_ENV}"

@@ -21,7 +21,7 @@ from laila.cli.replica_table import (
     verify_lines,
     version_lines,
 )
-from laila.cli.storages import named_stores, store_option, values_on_disk
+from laila.cli.storages import REPLICAS, named_stores, store_option, values_on_disk
 from laila.errors import BadConfig, ConditionFailed, Corrupt, MembershipBusy, NotFound, UnknownService
 from laila.node.settings import size
 from laila.replication.addresses import DEFAULT_STORE, NodesAddress, address_of, is_node, listed_replicas
@@ -290,8 +290,13 @@ def _split_directories(stores: Sequence[str]) -> list[str]:
     for store in stores:
         if is_node(store):
             texts.append(store)
-        else:
-            texts += [text.strip() for text in store.split(",") if text.strip()]
+            continue
+        directories = [text.strip() for text in store.removeprefix(REPLICAS).split(",")]
+        if not all(directories):
+            raise BadConfig(
+                f"--store {store} has an empty name; list directories as A,B,C, or write {REPLICAS}DIR for one replica"
+            )
+        texts += directories
     return texts
 
 

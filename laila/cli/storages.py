@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 from laila.cli.command import Option, option, timeout_option
 from laila.cli.identity import IDENTITY_OPTION, command_connection
 from laila.errors import BadConfig, NotFound
+from laila.pools.schemes import SERVER_KINDS, server_kind
 
 if TYPE_CHECKING:
     from laila.connection.opening import Storage
@@ -21,13 +22,14 @@ if TYPE_CHECKING:
     from laila.system.scratch import Scratch
 
 STORE_ENV = "LAILA_STORE"
+REPLICAS = "replicas:"
+"""Says that directories are replicas, as in `--store replicas:/data/a`. Several directories are always replicas."""
 STORAGE_HELP = (
     "a shared directory, postgresql://…, s3://…, laila://HOST:PORT,…/POOL[/APPLICATION], or KIND:PLACE as in "
     "LAILA_POOLS, such as postgres:URL_FILE; ?application=NAME may follow a server or a PLACE"
 )
 NODES_OPTIONS = (IDENTITY_OPTION, timeout_option(30.0, "time to wait for nodes that do not answer"))
 """What `connected_storage` needs, beside --secret-file."""
-_REDIS_SCHEMES = ("redis", "rediss", "unix")
 _LOCAL_KINDS = ("filesystem", "sqlite")
 
 
@@ -122,15 +124,15 @@ def _open_whole_pool(text: str, *, create: bool) -> Pool:
     from laila.node import pools  # `laila secret new` must start quickly
 
     kind, _, place = text.partition(":")
-    if place.startswith("//") and kind in _REDIS_SCHEMES:
+    if server_kind(text) == "redis":
         config = pools.PoolConfig("store", "redis", url=text)
     elif place.startswith("//"):
         return open_pool(text)
     elif kind in _LOCAL_KINDS and "," in place and Path(place).exists():  # LAILA_POOLS would split it
         config = pools.PoolConfig("store", kind, Path(place))
     else:
-        is_mistyped_address = kind in pools.SERVED_KINDS and "@" in place and "://" not in text
-        if is_mistyped_address or kind not in (*_LOCAL_KINDS, *pools.SERVED_KINDS) or "," in place:
+        is_mistyped_address = kind in SERVER_KINDS and "@" in place and "://" not in text
+        if is_mistyped_address or kind not in (*_LOCAL_KINDS, *SERVER_KINDS) or "," in place:
             raise BadConfig(f"this is not one persistent pool; specify {STORAGE_HELP}")
         (config,) = pools.pools(f"store={text}", Path())
     if config.path and not create and _is_blank(config.path):  # opening it would make it a pool

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, TypeAlias
 
 from laila.errors import BadConfig
+from laila.pools.schemes import DURABLE_SERVER_KINDS, open_server_pool, server_kind
 from laila.system.clock import SYSTEM, Clock
 from laila.system.files.paths import local_path
 from laila.system.keyring import Keyring, Secret, cluster_keyring
@@ -66,6 +67,11 @@ def split_application(address: str) -> tuple[str, str]:
     if "application" not in options:
         return address, ""
     return whole, check_application_name(options["application"])
+
+
+def is_store_address(text: str) -> bool:
+    """Return whether this is an address that `laila.connect` takes: of nodes, PostgreSQL or S3."""
+    return text.startswith("laila://") or server_kind(text) in DURABLE_SERVER_KINDS
 
 
 def directory_of(storage: Storage, locks: object = None) -> Path | None:
@@ -148,13 +154,12 @@ def _table_of_new_pool(opener: Callable[[], Pool]) -> RetryingTable:
 
 def open_pool(address: str) -> Pool:
     """Return the pool at the address of a server, which may have the option `application`. Raises BadConfig."""
-    from laila import pools
-
-    scheme = address.partition("://")[0] if _SCHEME.match(address) else ""
-    if scheme not in ("postgresql", "postgres", "s3"):
+    kind = server_kind(address)
+    if kind is None or kind not in DURABLE_SERVER_KINDS:
+        scheme = address.partition("://")[0] if _SCHEME.match(address) else ""
         raise BadConfig(f"artifacts and agents cannot be kept at {scheme}://…; use {_CHOICES}")
     whole, application = split_application(address)
-    pool = pools.S3Pool(whole) if scheme == "s3" else pools.PostgresPool(whole)
+    pool = open_server_pool(kind, whole)
     return pool.only_application(application) if application else pool
 
 

@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any
 
 from laila.errors import BadConfig
 from laila.locks.base import Hold, Holder, Lock, LockCapabilities, LockService
+from laila.pools.schemes import server_kind
 from laila.system.lazy import lazy_names
 from laila.system.servers.server_address import split
 
@@ -72,10 +73,10 @@ def connect(url: str, **options: Any) -> LockService:
 
 def names_table(url: str) -> bool:
     """Return whether the locks at an address are rows of a pool. PostgreSQL's own locks belong to no pool."""
-    if url.startswith(("postgresql://", "postgres://")):
+    if server_kind(url) == "postgres":
         options, _ = split("a lock service", url, ("application", "pool"), {})
         return "application" in options or "pool" in options
-    return url.startswith(("laila://", "s3://"))
+    return url.startswith("laila://") or server_kind(url) == "s3"
 
 
 def lock_directory(url: str) -> str | None:

@@ -7,7 +7,8 @@ user of the machine may see arguments, environment variables and printed output.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Sequence
+import re
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -28,6 +29,8 @@ from laila.node.settings import (
 )
 from laila.peering.limits import memory
 from laila.pools.pool_registry import ALPHA
+from laila.pools.schemes import SERVER_KINDS, open_server_pool
+from laila.replication.addresses import DEFAULT_STORE, SCHEME, NodesAddress, is_node
 from laila.system.secret import exposure, read_text
 from laila.system.servers.server_address import has_password
 
@@ -36,10 +39,11 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("laila.node.pools")
 
-SERVED_KINDS = ("redis", "postgres", "s3")
 REPLICATED = "replicated"
-POOL_KINDS = ("memory", "filesystem", "sqlite", REPLICATED, *SERVED_KINDS)
+POOL_KINDS = ("memory", "filesystem", "sqlite", REPLICATED, *SERVER_KINDS)
 _POOL_KEYS = ("kind", "path", "url", "url_file", "max_entries", "max_bytes", "replica", "initial_members")
+_POOL_TEXT = re.compile(rf"[^,=]*=\s*{SCHEME}[^/=]*/[^,]*|[^,]+")
+"""One pool in a string of several. Commas separate them, except between the nodes of an address."""
 _EXAMPLES = {
     "redis": "redis://host:6379/0?pool=NAME",
     "postgres": "postgresql://user@host/database?pool=NAME",
@@ -79,7 +83,7 @@ class PoolConfig:
             return self._replica_problem()
         if self.replica is not None or self.initial_members:
             return f"is {self.kind}; only replicated pools have replica and initial_members"
-        if self.kind in SERVED_KINDS:
+        if self.kind in SERVER_KINDS:
             return self._address_problem()
         if self.kind == "memory" and self.path is not None:
             return 'is in memory and takes no path; remove the path, or use kind "sqlite"'
@@ -120,9 +124,9 @@ class PoolConfig:
         return None
 
     def __str__(self) -> str:
-        place = self.url or self.url_file or self.path or self.replica
         if self.initial_members:
-            place = f"{place}@{'+'.join(map(str, self.initial_members))}"
+            return f"{self.name}={NodesAddress(tuple(map(str, self.initial_members)), str(self.replica))}"
+        place = self.url or self.url_file or self.path or self.replica
         return f"{self.name}={self.kind}" + (f":{place}" if place is not None else "")
 
 
@@ -130,6 +134,8 @@ def pools(value: Any, base: Path) -> tuple[PoolConfig, ...]:
     what = 'tables like [pools.scratch], or a string like "scratch=memory,kept=sqlite:/data/kept.sqlite"'
     form = "pool; expected NAME=KIND[:PATH], like 'kept=sqlite:/data/kept.sqlite'"
     tables = isinstance(value, dict)
+    if isinstance(value, str):
+        value = _POOL_TEXT.findall(value)
     configs = named(value, what, form, lambda name, part: _pool(name, part if tables else _table(part), base))
     distinct((pool.name for pool in configs), "the pool {!r} is defined twice; use unique names")
     distinct(
@@ -163,7 +169,7 @@ def _field(name: str, key: str, value: Any, base: Path) -> Any:
     if key == "replica":
         return text_of(value, "the name of a replica")
     if key == "initial_members":
-        addresses = items(value, 'a list of addresses, such as ["node1:7400", "node2:7400"]', "+")
+        addresses = items(value, 'a list of addresses, such as ["node1:7400", "node2:7400"]')
         return tuple(ListenAddress.parse(text, example="node1:7400", any_port=False) for text in addresses)
     if key in ("kind", "url"):
         return text_of(value, "the kind of a pool" if key == "kind" else "the address of a pool")
@@ -176,16 +182,21 @@ def _field(name: str, key: str, value: Any, base: Path) -> Any:
     return number
 
 
-def _table(text: str) -> dict[str, str]:
-    """The table of a pool that is written as KIND[:PLACE]."""
+def _table(text: str) -> dict[str, Any]:
+    """Return the table of a pool that is written as KIND[:PLACE], or as the address of its replicas."""
+    if is_node(text):
+        address = NodesAddress.parse(text, DEFAULT_STORE)
+        if address.application:
+            raise BadConfig(f"a pool is on a whole store; remove /{address.application} from its address")
+        return {"kind": REPLICATED, "replica": address.name, "initial_members": list(address.nodes)}
     kind, place = (word.strip() for word in text.partition(":")[::2])
     table = {"kind": kind}
     if kind == REPLICATED:
-        table["replica"], _, table["initial_members"] = place.partition("@")
-    elif "://" in place or (place.startswith("//") and kind in SERVED_KINDS):
+        table["replica"] = place
+    elif "://" in place or (place.startswith("//") and kind in SERVER_KINDS):
         table["url"] = place if "://" in place else f"{kind}:{place}"
     elif place:
-        table["url_file" if kind in SERVED_KINDS else "path"] = place
+        table["url_file" if kind in SERVER_KINDS else "path"] = place
     return table
 
 
@@ -197,13 +208,12 @@ def default_max_bytes(configs: Sequence[PoolConfig]) -> int:
 
 def open_pool(config: PoolConfig, default_max_bytes: int | None = None) -> Pool:
     """Open the pool. `default_max_bytes` limits a memory pool that has no limit of its own. Raises a LailaError."""
-    from laila.pools import FilesystemPool, MemoryPool, PostgresPool, RedisPool, S3Pool, SqlitePool
+    from laila.pools import FilesystemPool, MemoryPool, SqlitePool
 
     if config.kind == "memory":
         return MemoryPool(max_entries=config.max_entries, max_bytes=config.max_bytes or default_max_bytes)
-    if config.kind in SERVED_KINDS:
-        kinds: dict[str, Callable[[str], Pool]] = {"redis": RedisPool, "postgres": PostgresPool, "s3": S3Pool}
-        return kinds[config.kind](address_of(config))
+    if config.kind in SERVER_KINDS:
+        return open_server_pool(config.kind, address_of(config))
     assert config.path is not None  # checked by PoolConfig
     return SqlitePool(config.path) if config.kind == "sqlite" else FilesystemPool(config.path)
 

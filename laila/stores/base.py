@@ -13,8 +13,7 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Mappin
 from functools import partial, wraps
 from typing import Any, ParamSpec, Protocol, TypeVar
 
-from laila.artifacts import Artifact, Version
-from laila.artifacts.artifact import require_artifact
+from laila.artifacts import Artifact, Version, storing
 from laila.errors import ArtifactNotFound, BadValue
 from laila.locks.callers import in_thread
 from laila.system.clock import SYSTEM
@@ -94,7 +93,7 @@ class Store(Closable):
             StorageError: The storage is full or cannot be written.
         """
         self._check(name)
-        require_artifact("save", artifact)
+        storing.require_artifact("save", artifact)
         self._engine.save(name, artifact, exclusive=exclusive)
         assert artifact.version is not None
         return artifact.version

@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from laila.artifacts import Artifact, Signer, TrustSet, Version
+from laila.artifacts import Artifact, Signer, TrustSet, Version, storing
 from laila.artifacts.input_buffer import InputBuffer
 from laila.artifacts.signing import certify, verify_signature
 from laila.artifacts.trust import KEY_SIZE, CertifiedKey, unpack_certificates
@@ -176,7 +176,7 @@ def verified(name: str, data: Buffer, trust: TrustSet | None) -> Artifact:
     if not len(data):
         raise ArtifactCorrupt("its row is damaged; remove it, and restore a backup", path=name)
     source = InputBuffer(memoryview(data), name)
-    artifact = Artifact._from_buffer(source, trust)
+    artifact = storing.from_buffer(source, trust)
     if len(data) > IN_MEMORY:
         artifact.check()  # it keeps the findings, and a later check would need a copy of each block
     source.make_readonly()  # a forked child would share a mapped file

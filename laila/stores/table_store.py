@@ -33,7 +33,7 @@ from functools import partial
 from pathlib import Path
 from weakref import WeakKeyDictionary
 
-from laila.artifacts import Artifact, Version
+from laila.artifacts import Artifact, Version, storing
 from laila.codec import Buffer
 from laila.coordination.lock_queue import EDIT_LOCKS, SAVE_LOCKS, WANTED_EXCLUSIVELY
 from laila.coordination.table import ANY_VERSION, StoredRow, Table
@@ -172,7 +172,7 @@ class TableStore:
     ) -> None:
         """Make an artifact the next version. Raises LockLost unless `hold` is still held."""
         lineage.require_name(name, artifact)
-        before = artifact._detached()
+        before = storing.detached(artifact)
         keys = key_of(name), f"{SAVE_LOCKS}/{name}", f"{rows.REMOVALS}/{name}"
         loaded = lineage.origin_digest(artifact, self.table.info().id, name)
         with contextlib.ExitStack() as stack:
@@ -192,7 +192,7 @@ class TableStore:
                 base = self._base(name, current, removal)
                 if current and current.root != before.root and self._took_effect(name, artifact):
                     break
-                version = self._successor(name, before._detached(), current, base, loaded)
+                version = self._successor(name, storing.detached(before), current, base, loaded)
                 if version is None or self._commit(name, version, row, artifact, before):
                     break
                 # Another save came first. An artifact without a lineage is never stale, so it tries again.
@@ -299,11 +299,11 @@ class TableStore:
             )
         except LailaError as error:
             if may_have_run(error):
-                artifact._continue_from(version, before)
+                storing.continue_from(artifact, version, before)
                 _unanswered[artifact] = version.root
             raise
         if written is not None:
-            artifact._continue_from(version, before)
+            storing.continue_from(artifact, version, before)
         return written is not None
 
 

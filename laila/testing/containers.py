@@ -222,12 +222,13 @@ class LailaCluster:
 def _store_settings(hosts: Collection[str]) -> dict[str, str]:
     """Return the variables for the pools of compose/replicated.yaml, with a store whose members are these hosts."""
     members = [f"{host}:{_PEER_PORT}" for host in hosts]
+    address = f"laila://{','.join(members)}/{STORE}"
     pools = [pool.text({"state": STATE_DIR}) for pool in DEFAULT_POOLS]
     # `start` creates the store of a single node.
-    initial = f"@{'+'.join(members)}" if len(members) > 1 else ""
+    cluster = address if len(members) > 1 else f"replicated:{STORE}"
     return {
-        "LAILA_POOLS": ",".join([*pools, f"{CLUSTER}=replicated:{STORE}{initial}"]),
-        "LAILA_STORE": f"laila://{','.join(members)}/{STORE}",
+        "LAILA_POOLS": ",".join([*pools, f"{CLUSTER}={cluster}"]),
+        "LAILA_STORE": address,
     }
 
 

@@ -137,7 +137,7 @@ def test_commands_that_read_create_no_file(tmp_path: Path) -> None:
     (root / "blank").touch()
     paths = [root / name for name in ("missing", "empty", "blank")]
     for path in paths:
-        for address in (path, f"filesystem:{path}", f"sqlite:{path}", f"{path},"):
+        for address in (path, f"filesystem:{path}", f"sqlite:{path}", f"replicas:{path}"):
             for words in ("agents", f"backup create {root}/backup", "replicas status"):
                 assert command(*words.split(), "--store", address) != 0
         assert command("artifact", "show", path) != 0

@@ -121,7 +121,7 @@ def write_backup(shell: Shell, name: str, *, has_entry: bool) -> None:
     if has_entry:
         with laila.ReplicatedPool(replicas) as pool:
             laila.memorize(laila.constant(bytes(SIZE), nickname="weights"), pool=pool).wait()
-    shell.run(f"backup create {name} --store {name}-replica,")
+    shell.run(f"backup create {name} --store replicas:{name}-replica")
 
 
 @pytest.fixture
@@ -158,7 +158,7 @@ def test_a_restore_that_overwrites(shell: Shell, store: str, entries: str) -> No
 @pytest.mark.parametrize("store", ["s3"], indirect=True)
 def test_a_backup_in_s3(shell: Shell, store: str) -> None:
     write_backup(shell, "first", has_entry=False)
-    shell.run(f"backup create {store} --store first-replica,")
+    shell.run(f"backup create {store} --store replicas:first-replica")
     shell.run(f"backup restore {store} --store new")
 
 

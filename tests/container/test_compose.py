@@ -77,8 +77,8 @@ def test_files_and_topologies_say_the_same(name: str, secret: Path) -> None:
         environment = service["environment"]
         assert environment["LAILA_NAME"] == node.name
         assert environment["LAILA_ADVERTISE"] == f"{node.name}:7400"  # the address that a store records
-        members = "+".join(f"{member}:7400" for member in topology.names)
-        assert {pool.removesuffix(f"@{members}") for pool in environment["LAILA_POOLS"].split(",")} == {
+        members = ",".join(f"{member}:7400" for member in topology.names)
+        assert set(environment["LAILA_POOLS"].replace(f"laila://{members}/", "replicated:").split(",")) == {
             pool.text(places) for pool in laila_node(topology, node.name).pools
         }
         assert {peer.split(":")[0] for peer in environment["LAILA_PEERS"].split(",")} == set(

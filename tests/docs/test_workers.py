@@ -50,7 +50,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, str]
         for name, address in addresses.items():
             argv = [sys.executable, "-m", "laila.cli.main", "node", "--name", name, "--listen", address]
             argv += ["--status", "127.0.0.1:0", "--replicas", f"store={folder / name}"]
-            argv += ["--pools", f"cluster=replicated:store@{'+'.join(addresses.values())}"]
+            argv += ["--pools", f"cluster=laila://{','.join(addresses.values())}/store"]
             log = stack.enter_context((folder / f"{name}.log").open("w"))
             stack.callback(stack.enter_context(Forked(argv, env=environ, stderr=log)).kill)
         wait_until(lambda: all('"ready"' in log.read_text() for log in folder.glob("*.log")))

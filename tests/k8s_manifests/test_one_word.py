@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 import image
 import pytest
 from policies import config_of
@@ -25,7 +27,7 @@ def test_overlays_and_topologies_say_the_same(clusters: dict[str, Manifests], na
     assert m.nodes["replicas"] == len(topology.nodes)
     assert m.node["image"] == topology.image
     for node in topology.nodes:
-        assert {pool.partition("@")[0] for pool in settings["LAILA_POOLS"].split(",")} == {
+        assert set(re.sub("laila://.*/", "replicated:", settings["LAILA_POOLS"]).split(",")) == {
             pool.text(places) for pool in laila_node(topology, node.name).pools
         }
         assert settings.get("LAILA_REPLICAS", "") == ",".join(

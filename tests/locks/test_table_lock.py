@@ -70,7 +70,7 @@ def start_replicas(nodes: Nodes) -> list[Running]:
     for node in members:
         node.flags = (
             *("--peers", ",".join(addresses), "--replicas", f"store={node.state}/replica"),
-            *("--pools", f"cluster=replicated:store@{'+'.join(addresses)}"),
+            *("--pools", f"cluster=laila://{','.join(addresses)}/store"),
         )
         node.start()
     return [node.ready() for node in members]

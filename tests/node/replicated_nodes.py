@@ -44,7 +44,7 @@ def configure(nodes: Nodes, count: int = 3, *, initial: int = 3) -> list[Running
         node.flags = (
             *("--peers", ",".join(addresses)),
             *("--replicas", f"store={node.state}/replica"),
-            *("--pools", f"alpha=replicated:store@{'+'.join(addresses[:initial])}"),
+            *("--pools", f"alpha=laila://{','.join(addresses[:initial])}/store"),
         )
     return cluster
 

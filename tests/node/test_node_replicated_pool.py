@@ -195,9 +195,11 @@ def test_a_stopping_node_finishes_its_calls(cluster: list[Running], client: Poli
     [
         ("p=replicated", "store=/r", "needs the name of one of the node's replicas"),
         ("p=replicated:other", "store=/r", "does not serve; add other=PATH"),
-        ("p=replicated:store@service:7400", "store=/r", "only one initial member"),
-        ("p=replicated:store@a:1+a:1", "store=/r", "an initial member twice"),
-        ("p=replicated:store@a+b", "store=/r", "node1:7400"),
+        ("p=laila://service:7400/store", "store=/r", "only one initial member"),
+        ("p=laila://a:1,a:1/store", "store=/r", "an initial member twice"),
+        ("p=laila://a,b/store", "store=/r", "node1:7400"),
+        ("p=laila://a:1,b:1/store/shop", "store=/r", "remove /shop"),
+        ("p=laila://a:1,b:1/store,q=laila://a:1,b:1/store", "store=/r", "two pools use the replica"),
         ("p=replicated:store,q=replicated:store", "store=/r", "two pools use the replica"),
     ],
 )

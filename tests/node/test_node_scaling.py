@@ -56,7 +56,7 @@ class Pods:
                 "state_dir": str(state),
                 "peers": ",".join(first),
                 "replicas": f"store={state}/replica",
-                "pools": f"alpha=replicated:store@{'+'.join(first)}",
+                "pools": f"alpha=laila://{','.join(first)}/store",
                 "statefulset": "pod",
             }
             config = load(settings, {})

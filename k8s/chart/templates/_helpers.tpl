@@ -104,8 +104,8 @@ LAILA_ALSO_ACCEPT: /run/secrets/laila/also-accept
 LAILA_PEERS: dns:{{ $name }}-peers:7400
 {{- if eq .Values.topology "replicated" }}
 # A store is created on as many pods as the StatefulSet has, and on these three only if that number cannot be read.
-LAILA_POOLS: {{ $pools }},cluster=replicated:store@
-{{- range $n := until 3 }}{{ if $n }}+{{ end }}{{ $name }}-{{ $n }}.{{ $name }}-peers:7400{{ end }}
+LAILA_POOLS: {{ $pools }},cluster=laila://
+{{- range $n := until 3 }}{{ if $n }},{{ end }}{{ $name }}-{{ $n }}.{{ $name }}-peers:7400{{ end }}/store
 LAILA_REPLICAS: store=/var/lib/laila/replica
 LAILA_STORE: laila://$(LAILA_NAME).{{ $name }}-peers.$(POD_NAMESPACE).svc:7400/store
 LAILA_STATEFULSET: {{ $name }}

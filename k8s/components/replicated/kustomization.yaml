@@ -12,7 +12,7 @@ configMapGenerator:
       - LAILA_STATEFULSET=laila
       # The pools of the base, and `cluster`. Its list creates the store if the number of pods cannot be read.
       - "LAILA_POOLS=scratch=memory,durable=sqlite:/var/lib/laila/durable.sqlite,files=filesystem:/var/lib/laila/files,\
-        cluster=replicated:store@laila-0.laila-peers:7400+laila-1.laila-peers:7400+laila-2.laila-peers:7400"
+        cluster=laila://laila-0.laila-peers:7400,laila-1.laila-peers:7400,laila-2.laila-peers:7400/store"
     options:
       immutable: true
 

@@ -196,7 +196,7 @@ def _require_same_pools(session: LailaSession) -> None:
         # With different lists, the order of the starts decides whether there will be one store.
         if not session.topology.source.borrowed:
             members = {
-                node: "+".join(pool.initial_members) for node, pool in pools.items() if pool.initial_members
+                node: ",".join(pool.initial_members) for node, pool in pools.items() if pool.initial_members
             }
             problem = "a node can create a store of its own, because the initial members differ"
             _require_equal(session, members, problem, f"list the same ones in the pool {name} of all nodes")

@@ -12,7 +12,7 @@ from collections import defaultdict
 from collections.abc import Sequence
 from pathlib import Path
 
-from laila.artifacts import Artifact
+from laila.artifacts import Artifact, storing
 from laila.errors import ArtifactError, BadValue, StorageError
 from laila.replication.admin import Admin
 from laila.replication.client import Batch, Client, Value
@@ -90,7 +90,7 @@ def _adopt(client: Client, name: str, paths: Sequence[Path], keys: StoreKeys) ->
         artifact = artifact if artifact.is_writable else artifact.copy()
         data = rows.signed(artifact, keys.signer)
     else:
-        data = artifact._file_bytes()
+        data = storing.file_bytes(artifact)
     ReplicaTable(lambda: client).put(rows.key_of(name), None, data, rows.summary_of(artifact, keys.signer))
     return True
 
@@ -107,7 +107,7 @@ def _intact(name: str, path: Path) -> Artifact | None:
         with path.open("rb") as file:
             data = buffers.read(file.fileno(), os.fstat(file.fileno()).st_size)
         artifact = rows.verified(check_name("artifact", name), data, None)
-        artifact._require()
+        storing.require_valid(artifact)
     except StorageError:  # the fault of a temporary file, not of this one
         raise
     except (ArtifactError, BadValue, OSError) as error:

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import replace
 from pathlib import Path
 
-from laila.artifacts import Artifact, Head, TrustSet
+from laila.artifacts import Artifact, Head, TrustSet, storing
 from laila.artifacts.file_writer import FileOutput
 from laila.artifacts.input_buffer import READ_UP_TO
 from laila.errors import AlreadyPublished, ArtifactError, ArtifactNotFound, BadValue, LailaError, LockLost
@@ -60,7 +60,9 @@ class LockedFile:
             raise LockLost(
                 f"a later holder of the lock {self._name!r} has removed this save; load it again and redo the work"
             ) from None
-        artifact._require()  # any key will do: this process has signed it, and the store signs it again
+        storing.require_valid(
+            artifact
+        )  # any key will do: this process has signed it, and the store signs it again
         self._publish(artifact)
         temporary.unlink(missing_ok=True)
 
@@ -113,7 +115,7 @@ class LockedFile:
     def _put_back(self) -> None:
         if self._previous is not None:
             with self._hold.staging.guarding(self._path), FileOutput(self._path) as output:
-                output.write_at(0, [self._previous._file_bytes()])
+                output.write_at(0, [storing.file_bytes(self._previous)])
                 output.publish(durable=True, before=self._hold.check)
             share(self._path, self._path.parent)
         elif self._base.current is None:

@@ -22,7 +22,7 @@ import tempfile
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
-from laila.artifacts import Artifact, Version
+from laila.artifacts import Artifact, Version, storing
 from laila.coordination.table import Table
 from laila.errors import ArtifactNotFound, BadValue, UntrustedSigner
 from laila.locks.callers import Deadline, Holder
@@ -119,7 +119,9 @@ class OnPool:
         def publish(saved: Path) -> None:
             nonlocal current
             artifact = Artifact.load(saved)
-            artifact._require()  # any key will do: this process has signed it, and the store signs it again
+            storing.require_valid(
+                artifact
+            )  # any key will do: this process has signed it, and the store signs it again
             self._versions.save(name, artifact, hold)
             current = artifact
             saved.unlink()
@@ -187,5 +189,5 @@ def _local_file(name: str, artifact: Artifact | None) -> Iterator[Path]:
 def _write_copy(path: Path, artifact: Artifact) -> None:
     with reported(f"write {path} (TMPDIR)"):
         copy = path.with_suffix(".new")  # the program may have mapped the old file
-        copy.write_bytes(artifact._file_bytes())
+        copy.write_bytes(storing.file_bytes(artifact))
         copy.replace(path)

@@ -20,7 +20,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TypeVar
 
-from laila.artifacts import Artifact, Head, TrustSet, Version, read_head
+from laila.artifacts import Artifact, Head, TrustSet, Version, read_head, storing
 from laila.artifacts.input_buffer import READ_UP_TO
 from laila.errors import (
     ArtifactCorrupt,
@@ -98,7 +98,7 @@ class VersionReader:
     def _load_from_volume(self, name: str) -> Artifact:
         floor = self._guard.highest(name)  # read before the file is opened, so that the file cannot be older
         artifact = Artifact.load(self._directory.artifact(name), read_up_to=sys.maxsize)
-        artifact._require(self._trust)  # first: report damage as damage, not as another version
+        storing.require_valid(artifact, self._trust)  # first: report damage as damage, not as another version
         self._check_version(name, floor, artifact)
         self._record_seen(name, artifact.version)
         return artifact
