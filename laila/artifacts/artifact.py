@@ -6,8 +6,8 @@ byte. Saving with another key verifies everything and signs it all again, becaus
 The public MAIF library has two versions of its simple interface: the one in its documentation, and the one in its
 `maif_api` module. The methods here accept the arguments of both; *Coming from MAIF* in the docs lists the differences.
 
-`Artifact` is one long class in one file. Its methods are MAIF's interface, and adding, encrypting and saving all use
-the same state. An owned list of items would need a second, forwarding copy of every method.
+The properties that only describe the file are in the base class `SavedFile`. Adding, encrypting and saving all use the
+same state, so they stay together: an owned list of items would need a second, forwarding copy of every method.
 
 `anonymize=True` is refused. Patterns find numbers, but not names, and partly masked text looks safe.
 """
@@ -17,14 +17,12 @@ from __future__ import annotations
 import functools
 import io
 import os
-import threading
 import time
 import uuid
 import warnings
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
-from functools import partial
 from numbers import Real
 from pathlib import Path
 from types import EllipsisType
@@ -33,18 +31,18 @@ from typing import Any, ParamSpec, Self, TypeVar
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from laila.artifacts import contents, layout, provenance
-from laila.artifacts.canonical import parse_metadata
 from laila.artifacts.contents import Metadata, PendingBlock, Title
 from laila.artifacts.embeddings import embedding_data
 from laila.artifacts.encryption import CIPHER, PRIVATE, ItemKey, check_bool, key_id_of
 from laila.artifacts.file_writer import FileIdentity, FileOutput, FileWriter, Saved
 from laila.artifacts.input_buffer import READ_UP_TO, InputBuffer
-from laila.artifacts.layout import Version, Versioned
-from laila.artifacts.reading import ParsedFile, certificate_of, read
+from laila.artifacts.layout import Version
+from laila.artifacts.reading import ParsedFile, read
+from laila.artifacts.saved_file import SavedFile
 from laila.artifacts.signing import Signer, ascii_agent_id, check_agent_id, default_signer
 from laila.artifacts.trust import TrustSet
-from laila.artifacts.verification import UNSIGNED, Finding, Verification, raise_for, untrusted, verify
-from laila.errors import ArtifactCorrupt, ArtifactError, BadValue, UnsupportedType
+from laila.artifacts.verification import UNSIGNED, Finding, Verification, raise_for, untrusted
+from laila.errors import ArtifactError, BadValue, UnsupportedType
 from laila.system.files.paths import local_path
 from laila.system.identity import Identity
 from laila.system.secret import check_secret
@@ -82,7 +80,7 @@ class UnsignedWarning(UserWarning):
     """Issued when an artifact is saved with `sign=False`, so that neither author nor content can be proved."""
 
 
-class Artifact(Versioned):
+class Artifact(SavedFile):
     """A signed file of text, JSON, Python values, binary data and embeddings, with a record of who added what.
 
     The constructor creates an empty artifact. Use `Artifact.load` to open an existing one. Any number of threads may
@@ -120,15 +118,11 @@ class Artifact(Versioned):
             agent_id = FileIdentity(
                 check_agent_id(agent_id), uuid.uuid4().bytes, uuid.uuid4().bytes, now_us()
             )
+        super().__init__()
         self._identity = agent_id
-        self._document: ParsedFile | None = None
-        """The document that was loaded or saved last."""
         self._drafts: list[PendingBlock] = []
         self._key: ItemKey | None = None
-        self._lock = threading.RLock()
         self._next_version: Version | None = None
-        self._findings: list[Finding] | None = None
-        self._unusual: list[Finding] = []
         self._written_valid = False
         """Whether this object serialized its document in memory while `known_valid` was true."""
         private = (
@@ -199,11 +193,6 @@ class Artifact(Versioned):
         return self._identity.agent_id
 
     @property
-    def path(self) -> str | None:
-        """The path that the artifact was last loaded from or saved to, or None."""
-        return None if self._document is None else self._document.path or None
-
-    @property
     def estimated_size(self) -> int:
         """The number of bytes that a save would write, excluding a few hundred for each new version."""
         saved_size = 0 if self._document is None else self._document.source.size
@@ -239,62 +228,6 @@ class Artifact(Versioned):
         return self.created if self._document is None else self._document.header.modified / 1e6
 
     @property
-    def root(self) -> str:
-        """The Merkle root of the version last loaded or saved, in hex. Empty before the first save."""
-        return "" if self._document is None else self._document.header.root.hex()
-
-    @property
-    def digest(self) -> str:
-        """The file's SHA-256 as recorded in its footer, in hex. Empty before the first save."""
-        return "" if self._document is None else layout.footer_digest(self._document.footer).hex()
-
-    @property
-    def signer(self) -> str | None:
-        """The public key that signed the version last loaded or saved, in hex, or None."""
-        key = None if self._document is None else self._document.public_key
-        return None if key is None else key.hex()
-
-    @property
-    def certificate(self) -> bytes | None:
-        """The certificate that the signer had from its cluster, or None. Only a `TrustSet` verifies it."""
-        if (document := self._document) is None:
-            return None
-        try:
-            version = document.newest()
-        except ValueError:  # `check` reports it
-            version = None
-        return certificate_of(document.security, version)
-
-    @property
-    def signer_id(self) -> str | None:
-        """The id that the signer recorded in the file, or None."""
-        if self._document is None or self.signer is None:
-            return None
-        return str(self._document.security.get("signer_id"))
-
-    @property
-    def version(self) -> Version | None:  # type: ignore[override]  # Versioned only reads it
-        """The latest version in the lineage, or None. Raises ArtifactCorrupt if the lineage cannot be read."""
-        document = self._document
-        return None if document is None else self._parsed("its lineage", document.newest)
-
-    @property
-    def history(self) -> tuple[Version, ...]:
-        """The versions in the lineage, oldest first. Raises ArtifactCorrupt if verification fails."""
-        if self._document is None:
-            return ()
-        self._require_verified()
-        return tuple(version for _, version in self._parsed("a lineage block", self._document.versions))
-
-    @property
-    def provenance(self) -> list[dict[str, Any]]:
-        """The signed record of which agent did what, as last loaded or saved. Raises ArtifactCorrupt."""
-        if self._document is None:
-            return []
-        self._require_verified()
-        return self._parsed("its provenance", partial(provenance.parse, self._document.provenance))
-
-    @property
     def known_valid(self) -> bool:
         """Whether a signed save of this artifact is certain to pass verification.
 
@@ -322,14 +255,6 @@ class Artifact(Versioned):
         named = f" {version.name!r} version {version.sequence}" if version is not None else ""
         changed = ", changed" if self._drafts else ""
         return f"<Artifact of {self.agent_id!r}{named}, {blocks + len(self._drafts)} blocks{changed}>"
-
-    def _parsed(self, what: str, parse: Callable[[], T]) -> T:
-        """Call `parse`, and convert its ValueError into ArtifactCorrupt."""
-        try:
-            return parse()
-        except ValueError as error:
-            message = f"{self.path or 'the artifact'}: {what} cannot be read: {error}"
-            raise ArtifactCorrupt(message, path=self.path or "") from error
 
     # ---- adding ----
 
@@ -696,27 +621,6 @@ class Artifact(Versioned):
         ]
 
     @property
-    def blocks(self) -> list[dict[str, Any]]:
-        """All blocks as stored, including the lineage. Empty before the first save. Raises ArtifactCorrupt.
-
-        Each is a dict with `index`, `type` (its four letters as a big-endian integer), `size` (in bytes), `hash` (in
-        hex) and `metadata`.
-        """
-        if (document := self._document) is None:
-            return []
-        self._require_verified()
-        return [
-            {
-                "index": index,
-                "type": int.from_bytes(block.kind, "big"),
-                "size": block.size,
-                "hash": block.content_hash.hex(),
-                "metadata": parse_metadata(document.metadata(block)),
-            }
-            for index, block in enumerate(document.blocks)
-        ]
-
-    @property
     def file_info(self) -> dict[str, Any]:
         """A dict with the agent, counts of the unencrypted items and, once loaded or saved, the header's fields.
 
@@ -811,11 +715,6 @@ class Artifact(Versioned):
         other._unusual = self._unusual
         return other
 
-    def _file_bytes(self) -> memoryview:
-        """Return the file last loaded or saved, with the signatures that it has."""
-        assert self._document is not None
-        return self._document.source.view(0, self._document.source.size)
-
     def _detached(self) -> Artifact:
         """Return a second object in the same state, which can be saved without changing this one."""
         with self._lock:
@@ -865,22 +764,6 @@ class Artifact(Versioned):
             trust, key, self.certificate, document.header.security_at, f"{str(signer_id)[:80]!r} with "
         )
 
-    @property
-    def unusual(self) -> list[Finding]:
-        """Features of the file that other programs write but laila does not, such as agents without `did:maif`.
-
-        They do not prevent reading it. `copy` returns an artifact without them.
-        """
-        if self._document is not None:
-            self._verify_once(self._document)
-        return list(self._unusual)
-
-    def _verify_once(self, document: ParsedFile) -> list[Finding]:
-        with self._lock:
-            if self._findings is None:
-                self._findings, self._unusual = verify(document)
-            return self._findings
-
     def verify(self, trust: TrustSet | None = None) -> bool:
         """Return whether the artifact is intact and signed by the key that it names.
 
@@ -898,15 +781,6 @@ class Artifact(Versioned):
             raise_for(
                 findings, self.path or "", None if self._document is None else self._document.public_key
             )
-
-    def _require_verified(self) -> None:
-        """Verify the file before content is returned; an unsigned one is accepted. Raises ArtifactCorrupt."""
-        assert self._document is not None
-        if findings := self._verify_once(self._document):
-            self._raise_for_damage(findings)
-
-    def _raise_for_damage(self, findings: list[Finding]) -> None:
-        raise_for([finding for finding in findings if finding.kind != UNSIGNED], self.path or "", None)
 
     # ---- saving ----
 

@@ -20,7 +20,7 @@ from laila.pools.ids import APPLICATION_ENTRY, NO_ENTRIES, split_application_ent
 from laila.pools.record_format import bare_prefix
 from laila.replication.addresses import is_node, joined_address
 from laila.replication.admin import revision_floor
-from laila.replication.client import Batch, Value
+from laila.replication.batch import Batch, Value
 from laila.replication.commands import FILE, Row
 from laila.replication.pool import ENTRY, ReplicatedPool, record_of
 from laila.replication.protocol import ANY, SkipTo

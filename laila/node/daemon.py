@@ -27,7 +27,7 @@ from laila.node.config import NodeConfig, misspelled_variables
 from laila.node.discovery import Discovery
 from laila.node.http import HttpServer
 from laila.node.logs import LinkLog
-from laila.node.pools import SERVED_KINDS, PoolConfig, default_max_bytes, open_pool
+from laila.node.pools import PoolConfig, default_max_bytes, open_pool
 from laila.node.replicas import ServedReplica
 from laila.node.secrets import NodeSecrets
 from laila.node.server_monitor import SERVER_PROBE_TIMEOUT, ServerMonitor
@@ -39,6 +39,7 @@ from laila.peering.policy import Policy
 from laila.peering.transport.tcp import Listener
 from laila.pools.backends.memory import MemoryPool
 from laila.pools.pool_registry import ALPHA
+from laila.pools.schemes import SERVER_KINDS
 from laila.system import startup
 from laila.system.open_files import raise_file_limit
 from laila.system.secret import exposure
@@ -186,7 +187,7 @@ class Daemon:
                     policy.memory.extend(opened, pool_nickname=pool.name)
 
     def _monitor_servers(self, policy: Policy) -> None:
-        names = [pool.name for pool in self.config.pools if pool.kind in SERVED_KINDS]
+        names = [pool.name for pool in self.config.pools if pool.kind in SERVER_KINDS]
         self.state.monitors = {name: ServerMonitor(policy.memory.pools[name]) for name in names}
         deadline = time.monotonic() + SERVER_PROBE_TIMEOUT
         for monitor in self.state.monitors.values():

@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from laila.node.config import NodeConfig
-from laila.node.pools import REPLICATED, SERVED_KINDS
+from laila.node.pools import REPLICATED
 from laila.node.replicas import ServedReplica
 from laila.peering.policy import Policy
+from laila.pools.schemes import SERVER_KINDS
 from laila.system.files.mounts import mount_of
 from laila.system.spool import Spool
 
@@ -42,7 +43,7 @@ def add_spools(config: NodeConfig, policy: Policy, replicated: Mapping[str, Serv
 def _in_state_directory(config: NodeConfig) -> Spool | None:
     """Return a spool in the state directory; None if that is in memory, or the ephemeral disk of a stateless node."""
     kinds = {pool.kind for pool in config.pools}
-    is_stateless = not kinds.isdisjoint(SERVED_KINDS) and kinds.isdisjoint((_FILESYSTEM, REPLICATED))
+    is_stateless = not kinds.isdisjoint(SERVER_KINDS) and kinds.isdisjoint((_FILESYSTEM, REPLICATED))
     if config.state_dir is None or is_stateless or mount_of(config.state_dir).is_in_memory:
         return None
     return Spool(config.state_dir, config.limits.max_body)

@@ -35,7 +35,8 @@ from laila.replication.addresses import (
     is_node,
     is_usable,
 )
-from laila.replication.client import Batch, Client
+from laila.replication.batch import Batch
+from laila.replication.client import Client
 from laila.replication.commands import Row
 from laila.replication.member.requests import store_id
 from laila.replication.protocol import ANY, GetStatus, Request

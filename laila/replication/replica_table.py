@@ -17,9 +17,11 @@ from laila.coordination.table import (
     TableInfo,
     space_of,
 )
-from laila.replication.client import Allocate, Batch, Client, Value
+from laila.replication.batch import Batch, Value
+from laila.replication.client import Client
 from laila.replication.commands import ABSENT, FILE, FILE_SUFFIX, Row
 from laila.replication.leader_wait import LeaderWait
+from laila.replication.loading import Allocate
 from laila.replication.protocol import ANY, AwaitRow, GetStatus
 from laila.system import buffers
 from laila.system.subscriptions import Subscription, Wake

@@ -111,7 +111,7 @@ def test_a_write_whose_time_is_up_is_never_done_and_its_memory_is_free() -> None
             claim.release()
             peer.memorize(laila.constant(bytes(3 * MIB), nickname="y"), pool_nickname="store").wait(30)
             assert hub.remember(nickname="x", pool_nickname="store").data == "new"
-            assert not any(link._reserved for link in hub.communication._links)
+            assert not any(link.reserved for link in hub.communication._links)
         wait_until(lambda: not hub.communication._links)
         assert budget.used == 0
 

@@ -17,7 +17,8 @@ from laila.errors import BadValue, Busy, Corrupt, LailaError, LinkError, MixedRe
 from laila.lab.checkers.operations import FAIL, OK, UNKNOWN, Op
 from laila.replication import timeouts
 from laila.replication.admin import Admin
-from laila.replication.client import Batch, Client, Value
+from laila.replication.batch import Batch, Value
+from laila.replication.client import Client
 from laila.replication.commands import ABSENT, Row
 from laila.replication.protocol import Request
 from laila.replication.transport import Attempt

@@ -9,7 +9,7 @@ from typing import Any
 from blake3 import blake3
 
 from laila.replication.admin import Admin
-from laila.replication.client import Batch
+from laila.replication.batch import Batch
 from laila.replication.commands import MAX_INLINE_VALUE
 from laila.replication.member.member import Member
 from laila.replication.member.status import state_of

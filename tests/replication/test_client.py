@@ -9,7 +9,8 @@ import pytest
 
 from laila.errors import QuorumLost
 from laila.replication import client, protocol
-from laila.replication.client import Batch, Client, Value
+from laila.replication.batch import Batch, Value
+from laila.replication.client import Client
 from laila.replication.commands import Status
 from tests.replication import programs
 

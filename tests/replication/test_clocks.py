@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from laila.replication.client import Batch, Value
+from laila.replication.batch import Batch, Value
 from tests.replication.cluster import Cluster
 from tests.replication.programs import connect, put
 from tests.replication.scheduler import current_thread

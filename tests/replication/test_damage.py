@@ -15,7 +15,7 @@ from blake3 import blake3
 
 from laila.errors import NotFound
 from laila.replication import protocol
-from laila.replication.client import Batch, Value
+from laila.replication.batch import Batch, Value
 from laila.replication.commands import ABSENT, Row
 from laila.replication.protocol import ANY
 from laila.replication.storage import pages, snapshots, table

@@ -14,7 +14,8 @@ from laila import ReplicatedPool
 from laila.errors import NotLeader
 from laila.replication import client as client_module
 from laila.replication import protocol
-from laila.replication.client import Batch, Client, Value
+from laila.replication.batch import Batch, Value
+from laila.replication.client import Client
 from laila.replication.commands import ABSENT, PRESENT
 from laila.replication.member import expiry, requests
 from laila.replication.protocol import ANY

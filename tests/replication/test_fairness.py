@@ -8,7 +8,7 @@ import pytest
 
 from laila.errors import AccessDenied, BadValue, Busy, NotFound
 from laila.replication import protocol, timeouts
-from laila.replication.client import Batch
+from laila.replication.batch import Batch
 from laila.replication.member import leadership, requests, state_machine
 from laila.replication.member.tasks import Tasks
 from laila.replication.protocol import ANY

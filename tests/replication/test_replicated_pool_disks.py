@@ -16,7 +16,8 @@ import pytest
 import laila
 from laila.errors import QuorumLost, StorageError
 from laila.replication import protocol
-from laila.replication.client import Batch, Client, Value
+from laila.replication.batch import Batch, Value
+from laila.replication.client import Client
 from laila.replication.local import LocalTransport
 from laila.replication.member import housekeeping
 from laila.replication.member.replica import Replica

@@ -14,7 +14,7 @@ import pytest
 
 from laila.errors import Busy, StorageError
 from laila.replication import protocol, timeouts
-from laila.replication.client import Batch, Value
+from laila.replication.batch import Batch, Value
 from laila.replication.member.host import outcome_of
 from laila.replication.protocol import ANY
 from laila.system.files.reserve import kept_free

@@ -10,7 +10,8 @@ import pytest
 
 import laila
 from laila.replication import timeouts
-from laila.replication.client import Batch, Client, Value
+from laila.replication.batch import Batch, Value
+from laila.replication.client import Client
 from tests.replication.cluster import EPOCH, Cluster
 from tests.replication.programs import connect
 from tests.replication.scripts import LARGE, head, read, write

@@ -27,7 +27,7 @@ from laila.errors import (
     UntrustedSigner,
 )
 from laila.maif import load_maif
-from laila.replication.client import Batch, Value
+from laila.replication.batch import Batch, Value
 from laila.replication.opening import open_client
 from laila.system.authorities import credential
 from laila.system.identity import Identity

@@ -27,6 +27,7 @@ from laila.errors import (
     Unreachable,
 )
 from laila.peering.limits import Limits
+from laila.peering.transport.body_offer import BodyOffer
 from laila.peering.transport.credentials import LinkCredentials
 from laila.peering.transport.multiplexer import Budgets, LinkState, Multiplexer, RequestServer
 from laila.peering.transport.reactor import Reactor
@@ -121,6 +122,9 @@ class Link(Multiplexer):
         self.state = LinkState.HELLO
         self._owner.authenticated(self)
 
+    def on_offered(self, event: wire.BodyOffered) -> None:
+        BodyOffer(self, event).consider()
+
     def on_control(self, event: wire.Event) -> None:
         if type(event) is wire.Pong:
             with contextlib.suppress(ValueError):
@@ -210,7 +214,7 @@ class Link(Multiplexer):
             if self.state is not LinkState.HELLO:
                 return
             # The answers must not include more bodies than this node accepts at once.
-            max_requests = min(hello.max_requests, self._limits.max_requests)
+            max_requests = min(hello.max_requests, self.limits.max_requests)
             listen = hello.listen if self.role is Role.NODE else ""  # or it could claim a node's address
             self.peer = hello._replace(max_requests=max_requests, listen=listen)
             self._batch_limit = max_requests
@@ -230,10 +234,10 @@ class Link(Multiplexer):
             # its turn has come would waste the work of both sides.
             if self.dialed and ((self.bytes_in and not self._answered_at) or self.is_own_turn):
                 self._answered_at = now
-            if now - (self._answered_at or self.since) > self._limits.connect_timeout:
+            if now - (self._answered_at or self.since) > self.limits.connect_timeout:
                 self.fail(
                     Unreachable(
-                        f"{self.address} did not finish the handshake in {self._limits.connect_timeout} s"
+                        f"{self.address} did not finish the handshake in {self.limits.connect_timeout} s"
                     ),
                     "silent",
                 )
@@ -253,7 +257,7 @@ class Link(Multiplexer):
         Ticks are counted as well as seconds. After a process was stopped for a while, it must first read the bytes that
         came in the meantime; seconds alone would make all its peers look dead.
         """
-        limits = self._limits
+        limits = self.limits
         silence = now - self.last_contact
         if silence < limits.ping_interval:
             self._pinged_at = None

@@ -8,12 +8,13 @@ from pathlib import Path
 from urllib.parse import parse_qs, urlsplit
 
 from laila.node import config as node_config
-from laila.node.pools import SERVED_KINDS, PoolConfig, address_of, open_pool
+from laila.node.pools import PoolConfig, address_of, open_pool
 from laila.peering.services import PEER_LIST, RELAY, REPLICA_SERVICE, AccessRules
 from laila.peering.verbs.versioned_operations import SERVICE as VERSIONS
 from laila.pools.backend import PoolIdentity, Served
 from laila.pools.backends.server import ServerOptions
 from laila.pools.pool_registry import ALPHA
+from laila.pools.schemes import SERVER_KINDS
 from laila.promises.clients.base import CLIENT_NAME
 from laila.promises.clients.own_node import node_processes
 from laila.promises.inventory import Inventory, PoolInventory, ReplicaInventory
@@ -72,7 +73,7 @@ def footprint() -> dict[str, int]:
 
 def _hosts(pool: PoolConfig) -> tuple[str, ...]:
     """Return the hosts of a pool's server. A socket or a default host counts as `localhost`."""
-    if pool.kind not in SERVED_KINDS:
+    if pool.kind not in SERVER_KINDS:
         return ()
     address = address_of(pool)
     if pool.kind == "postgres":

@@ -15,7 +15,8 @@ from pathlib import Path
 from laila.artifacts import Artifact, storing
 from laila.errors import ArtifactError, BadValue, StorageError
 from laila.replication.admin import Admin
-from laila.replication.client import Batch, Client, Value
+from laila.replication.batch import Batch, Value
+from laila.replication.client import Client
 from laila.replication.commands import FILE
 from laila.replication.replica_table import ReplicaTable, name_of
 from laila.stores import rows
