@@ -15,6 +15,13 @@ process's memory, call `laila.listen` there and `laila.add_peer` here, and pass 
 See docs/index.md and `laila --help` for more.
 """
 
+# Importing this module does three unusual things, each for the programs that were written for the public LAILA library:
+#
+# 1. The module gets a class of its own, because they assign `laila.active_policy`, and a plain module has no setters.
+# 2. A finder joins `sys.meta_path`, because they import modules such as `laila.data.schema.base`. It answers only for
+#    five names below `laila`, after the standard finders, and saves a tree of files that would hold one import each.
+# 3. It warns if that library is installed too. Both have the import name `laila`, and pip mixes their files silently.
+
 from __future__ import annotations
 
 import os

@@ -54,7 +54,7 @@ _POLL_INTERVAL = 0.1  # seconds between two reads while watching
 _MAX_SKEW = 1000
 """Milliseconds by which two clocks synchronized by NTP may differ."""
 MAX_TIME = 10**14
-"""The greatest valid time, over three thousand years. Names and heartbeats have room for one more digit."""
+"""The greatest valid time, over three thousand years. Names and heartbeats have space for one more digit."""
 
 
 class AgentClock:

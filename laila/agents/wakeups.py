@@ -87,7 +87,7 @@ class NameSource:
         self._names = names
         self._wake = wake
         self._ready = deque[str]()
-        self._room = threading.Semaphore(limit)
+        self._capacity = threading.Semaphore(limit)
         self._has_ended = False
         self._is_stopped = False
 
@@ -98,7 +98,7 @@ class NameSource:
     def stop(self) -> None:
         """Take no further name from the iterator. One that it is about to yield is dropped."""
         self._is_stopped = True
-        self._room.release()
+        self._capacity.release()
 
     @property
     def has_names(self) -> bool:
@@ -112,12 +112,12 @@ class NameSource:
         """Return up to `limit` names without waiting."""
         names = [self._ready.popleft() for _ in range(min(limit, len(self._ready)))]
         if names:
-            self._room.release(len(names))
+            self._capacity.release(len(names))
         return names
 
     def _read(self) -> None:
         try:
-            while self._room.acquire() and not self._is_stopped:
+            while self._capacity.acquire() and not self._is_stopped:
                 self._ready.append(next(self._names))
                 self._wake()
         except StopIteration:

@@ -212,7 +212,7 @@ class Worker:
     # -- finding work ------------------------------------------------------------------------------------
 
     def _take_names(self) -> bool:
-        """Take the names that the iterator has yielded, as far as there is room. Return whether there were any."""
+        """Take the names that the iterator has yielded, as far as there is capacity. Return whether there were any."""
         names = [] if self._source is None else self._source.take(MAX_PENDING - len(self._pending))
         for name in names:
             try:

@@ -84,7 +84,7 @@ def no_progress(done: int, total: int | None, size: int) -> None:
 
 
 def backup_name(application: str, name: str) -> str:
-    """Return the name that an artifact or a row of an application has in a backup. "" is no application."""
+    """Return the name that an artifact or a row of an application has in a backup. "" means none."""
     return f"{_APPLICATIONS}{application}/{name}" if application else name
 
 

@@ -20,7 +20,7 @@ def status_lines(report: Mapping[str, Any]) -> list[str]:
             item["state"],
             "leader" if item["leader"] else "follower" if item["voter"] else "learner",
             *(_number(item[key]) for key in ("rows", "lag")),
-            *("-" if item[key] is None else size(item[key]) for key in ("bytes", "room")),
+            *("-" if item[key] is None else size(item[key]) for key in ("bytes", "free_bytes")),
             _number(item["quarantined"]),
         ]
         for item in replicas
@@ -35,7 +35,7 @@ def status_lines(report: Mapping[str, Any]) -> list[str]:
         for address, reason in item["cannot_reach"].items()
         if address in answering
     ]
-    head = ["REPLICA", "STATE", "ROLE", "ROWS", "LAG", "SIZE", "ROOM", "QUARANTINED"]
+    head = ["REPLICA", "STATE", "ROLE", "ROWS", "LAG", "SIZE", "FREE", "QUARANTINED"]
     return [f"{count}; {verdict}", "", table(head, rows), *(["", *errors] if errors else [])]
 
 

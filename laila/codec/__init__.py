@@ -19,7 +19,7 @@ from typing import Any, NamedTuple, TypeVar, overload
 import msgpack
 
 from laila.codec import adapter, msgpack_head, type_registry, unknown_fields
-from laila.codec.decoder import MARK, Decoder, extension, is_deeper
+from laila.codec.decoder import TAG_PREFIX, Decoder, extension, is_deeper
 from laila.codec.encoder import BYTES_OUT_OF_BAND, Encoder, is_native
 from laila.codec.msgpack_head import (
     ATOMS,
@@ -50,7 +50,7 @@ T = TypeVar("T", bound=type)
 _SHORT = 2048  # total items; the encoder checks larger values faster
 _SMALL = 4096  # bytes; for shorter heads the containers are counted, for longer ones the depth is measured
 _BEGINS_CONTAINER = bytes(0x80 <= byte < 0xA0 or 0xDC <= byte < 0xE0 for byte in range(256))
-_FIRST = MARK[0]
+_FIRST = TAG_PREFIX[0]
 
 
 class Encoded(NamedTuple):
@@ -208,9 +208,9 @@ def decode(encoded: Encoded | tuple[bytes, tuple[Buffer, ...]], rewrite: Rewrite
             check_bytes(size + sum(map(nbytes_of, buffers)))
         if size > msgpack_head.UNPROVEN or size > msgpack_head.MAX_ITEMS:
             msgpack_head.prove(head, msgpack_head.MAX_ITEMS)
-        if buffers or (_FIRST in head and MARK in head):
+        if buffers or (_FIRST in head and TAG_PREFIX in head):
             return _decode_tree(head, buffers, rewrite)
-        # Without marks the tree is the value. Its depth is at most the number of bytes that can begin a container.
+        # Without type tags the tree is the value. Its depth is at most the number of bytes that can begin a container.
         tree = msgpack_head.unpack(head, decode_scalar)
         depth = size if size > _SMALL else head.translate(_BEGINS_CONTAINER).count(1)
         if depth > msgpack_head.MAX_DEPTH and is_deeper(tree, msgpack_head.MAX_DEPTH):

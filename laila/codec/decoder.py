@@ -1,12 +1,12 @@
 """Decoder: builds a value from the tree that msgpack unpacked, and its buffers.
 
-The tree is rebuilt in place, from the outside in; parts without marks are not changed. Depth is counted on the way
+The tree is rebuilt in place, from the outside in; parts without type tags are not changed. Depth is counted on the way
 down, and every buffer must be used exactly once; only tensors may share one.
 
-A mark (type tag) is the first item of an array that represents a type other than list. See docs/reference/codec.md. It
-is extension 0 with one byte, so every head with marks contains the bytes d4 00, and a head without them can be decoded
-by msgpack alone. Marks cannot be hashed, so unpacking fails when one is used as a key. Each mark has one builder, which
-checks all its input.
+A type tag is the first item of an array that represents a type other than list. See docs/reference/codec.md. It
+is extension 0 with one byte, so every head with type tags contains the bytes d4 00, and a head without them can be
+decoded by msgpack alone. Type tags cannot be hashed, so unpacking fails when one is used as a key. Each tag has one
+builder, which checks all its input.
 """
 
 from __future__ import annotations
@@ -26,11 +26,11 @@ from laila.errors import Corrupt, LimitExceeded, UnsupportedType
 
 FLAT = ATOMS | {bytes}
 _CODE = 0
-MARK = b"\xd4\x00"  # the first bytes of a mark in a head
+TAG_PREFIX = b"\xd4\x00"  # the first bytes of a tag in a head
 
 
 class TypeTag:
-    """One mark. Only the codec creates marks; no value decodes to one.
+    """One tag. Only the codec creates type tags; no value decodes to one.
 
     `build` gets the decoder and the array with its parts decoded. With `has_fields`, it gets undecoded parts and their
     depth, so that it can leave out unknown fields.
@@ -50,19 +50,19 @@ _TREES = (list, dict, TypeTag)
 
 
 def extension(code: int, data: bytes) -> Any:
-    """Decode one msgpack extension: a mark or a scalar."""
+    """Decode one msgpack extension: a tag or a scalar."""
     if code == _CODE:
-        mark = _BY_BYTE.get(data)
-        if mark is None:
+        tag = _BY_BYTE.get(data)
+        if tag is None:
             if len(data) == 1:
-                raise unknown_type(f"the mark {data[0]}")
-            raise Corrupt(f"no array has the mark 0x{data[:8].hex()}")
-        return mark
+                raise unknown_type(f"the tag {data[0]}")
+            raise Corrupt(f"no array has the tag 0x{data[:8].hex()}")
+        return tag
     return decode_scalar(code, data)
 
 
 def is_deeper(tree: Any, allowed: int) -> bool:
-    """Whether a tree without marks has more than `allowed` levels of containers. Does not recurse."""
+    """Whether a tree without type tags has more than `allowed` levels of containers. Does not recurse."""
     level = [tree]
     for _ in range(allowed):
         inner: list[Any] = []
@@ -120,11 +120,11 @@ class Decoder:
             if depth >= msgpack_head.MAX_DEPTH:
                 raise too_deep()
             if node and type(node[0]) is TypeTag:
-                mark = node[0]
-                if mark.has_fields:
-                    return mark.build(self, node, depth + 1)
+                tag = node[0]
+                if tag.has_fields:
+                    return tag.build(self, node, depth + 1)
                 self.each(node, 1, depth + 1)
-                return mark.build(self, node)
+                return tag.build(self, node)
             self.each(node, 0, depth + 1)
         elif kind is dict:
             if depth >= msgpack_head.MAX_DEPTH:
@@ -134,7 +134,7 @@ class Decoder:
                     if type(part) in _TREES:
                         node[key] = self.build(part, depth + 1)
         elif kind is TypeTag:
-            raise Corrupt(f"the mark of a {node.name} is not at the beginning of an array")
+            raise Corrupt(f"the tag of a {node.name} is not at the beginning of an array")
         return node
 
     def each(self, nodes: list[Any], start: int, depth: int) -> None:
@@ -163,18 +163,18 @@ class Decoder:
             return {key: self.skip(part, depth + 1) for key, part in node.items()}
         if not node or type(node[0]) is not TypeTag:
             return [self.skip(part, depth + 1) for part in node]
-        mark = node[0]
-        if mark is BYTES_BUFFER or mark is BYTEARRAY_BUFFER:
+        tag = node[0]
+        if tag is BYTES_BUFFER or tag is BYTEARRAY_BUFFER:
             return self.build(node, depth)
         parts = [self.skip(part, depth + 1) for part in node[1:]]
-        if mark is NDARRAY and type(parts[2]) is int:
+        if tag is NDARRAY and type(parts[2]) is int:
             parts[2] = _raw(self.take(parts[2], None), is_shared=False)
-        elif mark is ADAPTED and len(parts) > 1 and type(parts[1]) is int:
+        elif tag is ADAPTED and len(parts) > 1 and type(parts[1]) is int:
             first = adapter.named(parts[0]).parts[0]
             is_shared = first is adapter.SharedBytes
             if is_shared or first is adapter.RawBytes:
                 parts[1] = _raw(self.block(parts[1], is_shared), is_shared)
-        return Undecoded(mark.packed, parts)
+        return Undecoded(tag.packed, parts)
 
     def take(self, number: Any, size: Any) -> Buffer:
         """Take a buffer by its number. Each can be taken only once."""
@@ -446,4 +446,4 @@ CUSTOM = TypeTag(11, "registered class", _custom)
 NDARRAY = TypeTag(12, "numpy array", _array)
 NPSCALAR = TypeTag(13, "numpy scalar", _numpy_scalar)
 ADAPTED = TypeTag(14, "value of another package", _adapted, has_fields=True)
-_BY_BYTE = {mark.packed.data: mark for mark in list(globals().values()) if type(mark) is TypeTag}
+_BY_BYTE = {tag.packed.data: tag for tag in list(globals().values()) if type(tag) is TypeTag}

@@ -275,7 +275,7 @@ def _adapted(encoder: Encoder, value: Any, depth: int) -> list[Any]:
 
 def _undecoded(encoder: Encoder, value: Undecoded, depth: int) -> list[Any]:
     inner = encoder.enter(depth, 1 + len(value.parts))
-    node = [value.mark]
+    node = [value.tag]
     for part in value.parts:
         if type(part) is adapter.RawBytes:
             encoder.append_block(node, part)

@@ -150,7 +150,7 @@ MAX_DEPTH = 100
 MAX_BYTES = 4 * 1024**3
 """The limit on the total bytes of the head and all buffers."""
 MAX_ITEMS = 50_000_000
-"""The limit on the items in all containers together; a pair of a dict counts as two, a mark or a name as one."""
+"""The limit on the items in all containers together; a pair of a dict counts as two, a tag or a name as one."""
 
 
 def nbytes_of(buffer: Buffer) -> int:
@@ -175,7 +175,7 @@ def check_items(items: int, allowed: int) -> None:
 
 
 def unknown_type(label: str) -> UnsupportedType:
-    """Return the error for a mark, code or name that only a later release of laila can have written."""
+    """Return the error for a tag, code or name that only a later release of laila can have written."""
     return UnsupportedType(
         f"holds a type with {label}, which this release of laila does not know: upgrade laila-kit"
     )

@@ -42,9 +42,9 @@ _by_object: dict[int, tuple[weakref.ref[Any], UnknownFields]] = {}
 
 
 class Undecoded(NamedTuple):
-    """An array with a mark inside an unknown field. `RawBytes` stands in place of a buffer number."""
+    """An array with a tag inside an unknown field. `RawBytes` stands in place of a buffer number."""
 
-    mark: ExtType
+    tag: ExtType
     parts: list[Any]
 
 

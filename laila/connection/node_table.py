@@ -119,7 +119,7 @@ class NodeTable(Table):
             except StorageError as error:
                 if len(value) <= THRESHOLD or not is_full(error) or error.executed != "no":
                     raise
-                # A large value passes through the disk of its node, so another node may have room for it.
+                # A large value passes through the disk of its node, so another node may have space for it.
                 tried.add(node)
                 view = self._nodes().require(compared=True)
                 others = tuple(other for other in view.nodes if other not in tried and other.link is not None)

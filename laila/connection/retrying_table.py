@@ -166,7 +166,7 @@ class RetryingTable(Table):
         except LailaError as error:
             if not (self._closed or is_transient(error)):
                 raise
-        # A read outlasts an outage, or raises its error. If a node only has no room for the wait, the caller polls.
+        # A read outlasts an outage, or raises its error. If a node only has no capacity for the wait, the caller polls.
         if self.versions([key]) != [version]:
             return True
         self._clock.sleep(max(0.0, min(_PAUSE_AFTER_WAIT, deadline - self._clock.now())))

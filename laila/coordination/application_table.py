@@ -26,7 +26,7 @@ _COMMON_SPACES = ("certificates", "restores")
 
 
 def application_key(application: str, key: str) -> str:
-    """Return the key, or the space, under which the whole table has one of an application. "" is no application."""
+    """Return the key, or the space, under which the whole table has one of an application. "" means none."""
     space, slash, name = key.partition("/")
     if not application or space in _COMMON_SPACES:
         return key

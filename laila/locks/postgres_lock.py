@@ -181,7 +181,7 @@ class PostgresService(LockService):
 
         Such a pooler gives the idle backend of `session` to a second client, or gives `session` another one.
         """
-        # A pooler in session mode may have no room for a second client, so a failure says nothing against it.
+        # A pooler in session mode may have no capacity for a second client, so a failure says nothing against it.
         with contextlib.suppress(Failed), contextlib.closing(self.sessions.connect()) as second:
             _claim_backend(second, POOLER_WAIT)
         for _ in range(2):  # with round robin, every other statement may reach the right backend

@@ -334,7 +334,7 @@ class TableService(LockService):
                 submission.cancel()
 
 
-class StoreLocks(TableService):
+class StoreTableService(TableService):
     """The locks that a store takes in its own table. A wait outlasts an outage, and the table stays the store's."""
 
     ask_for_caller = TableService.ask_persistently

@@ -162,7 +162,17 @@ class ServedReplica:
 
     def view(self) -> dict[str, Any]:
         """Return what `/status.json` shows of this replica. None means unknown."""
-        fields = ("term", "revision", "rows", "bytes", "room", "lag", "repairs", "missing", "quarantined")
+        fields = (
+            "term",
+            "revision",
+            "rows",
+            "bytes",
+            "free_bytes",
+            "lag",
+            "repairs",
+            "missing",
+            "quarantined",
+        )
         view: dict[str, Any] = {
             "store": self.name,
             "where": str(self.path),
@@ -259,7 +269,7 @@ class ServedReplica:
                 continue
             except LailaError as error:
                 unanswered.append(str(error))
-        with contextlib.suppress(LailaError):  # a Pending pod is no peer yet, and may have the store
+        with contextlib.suppress(LailaError):  # a Pending pod is not a peer yet, and may have the store
             self.service.known_members = self._initial_addresses() or self.service.known_members
         is_early = time.monotonic() < self._listening_since + timeouts.LAG
         if is_early and not unanswered and not discovery.dialers():

@@ -297,7 +297,7 @@ _LINKS = tuple((state, direction) for state in ("up", "lost") for direction in (
 _REPLICA = {
     "rows": ("rows", "Artifacts and entries in the local replica."),
     "bytes": ("bytes", "Bytes of their values."),
-    "room_bytes": ("room", "Bytes that the local replica can still store."),
+    "free_bytes": ("free_bytes", "Bytes that the local replica can still store."),
     "lag": ("lag", "Committed log entries that the local replica lacks."),
     "missing": ("missing", "Large values of which the local replica has no intact copy."),
     "quarantined": ("quarantined", "Files and directories in the local quarantine."),

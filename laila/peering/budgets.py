@@ -12,7 +12,7 @@ from laila.codec import Encoded
 from laila.codec.msgpack_head import tokens
 from laila.errors import Busy, Corrupt, LimitExceeded, ProtocolError
 from laila.peering.limits import MIB, Limits
-from laila.peering.transport.memory_budget import Claim, MemoryBudget
+from laila.peering.transport.memory_budget import MemoryBudget, MemoryClaim
 from laila.peering.transport.multiplexer import Multiplexer
 from laila.peering.verbs.keyed_executor import Postponed, leave_workers, may_wait
 from laila.peering.wire.frames import MAX_INLINE
@@ -93,10 +93,10 @@ def check_answer(size: int, limits: Limits) -> None:
 
 
 class AnswerBudget:
-    """The memory budget for large answers. A disk pool reads a large record only when there is room for it.
+    """The memory budget for large answers. A disk pool reads a large record only when there is capacity for it.
 
     Pools report what they read to `buffers.counted`. From `MAP_FROM` bytes on, a call claims what it reads. If there is
-    no room, it gives everything back, waits, and starts over: calls that waited with a part could block each other.
+    no capacity, it gives everything back, waits, and starts over: calls that waited with a part could block each other.
     A smaller answer waits only for the earlier ones on its own link, unless the links together have a large backlog.
     """
 
@@ -126,7 +126,7 @@ class _Read:
         self._size = 0
         self._needed = 0
         self._claimed = 0
-        self._claim: Claim | None = None
+        self._claim: MemoryClaim | None = None
         self._ended = False
 
     def run(self, work: Callable[[], T]) -> tuple[T, MemoryReservation | None]:
@@ -157,7 +157,7 @@ class _Read:
                     self._claim.release()
                 # Doubling keeps the number of attempts small.
                 self._needed = min(2 * self._needed, self._limits.max_body)
-                self._claim = self._wait_for_room(self._deadline)
+                self._claim = self._wait_for_capacity(self._deadline)
                 self._claimed = self._needed
 
     def _count(self, size: int | None) -> None:
@@ -183,17 +183,17 @@ class _Read:
             if not self._memory.resize(self._claim, size):
                 raise Postponed
         elif self._deadline is not None:
-            self._claim = self._wait_for_room(self._deadline)
+            self._claim = self._wait_for_capacity(self._deadline)
         else:
             self._claim = self._memory.take(size, self._link, self._pool)
             if self._claim is None:
                 raise Postponed
 
-    def _wait_for_room(self, deadline: float) -> Claim:
-        granted: Future[Claim] = Future()
+    def _wait_for_capacity(self, deadline: float) -> MemoryClaim:
+        granted: Future[MemoryClaim] = Future()
         gave_up = threading.Event()
 
-        def use(claim: Claim) -> bool:
+        def use(claim: MemoryClaim) -> bool:
             if awaited := granted.set_running_or_notify_cancel():
                 granted.set_result(claim)
             return awaited

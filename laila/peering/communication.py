@@ -59,7 +59,7 @@ from laila.system.host_port import split_address
 from laila.system.identity import Identity, principal_of
 from laila.system.keyring import Role, Secret, keyring_of
 from laila.system.mutex import new_mutex
-from laila.system.open_files import leaves_room_for_files
+from laila.system.open_files import leaves_spare_descriptors
 from laila.system.servers import interrupts
 from laila.version import VERSION
 
@@ -229,7 +229,7 @@ class Communication(Completable):
         if protocol in self._listeners:
             raise BadConfig(f"{protocol!r} was already added")
         self._listeners[protocol] = ServerSocket(
-            protocol, self.identity, self.reactor, self._accepted, self._handshakes.make_room
+            protocol, self.identity, self.reactor, self._accepted, self._handshakes.free_a_slot
         )
         protocol._stop = lambda: self._close_listener(protocol)
         _listening[self.identity.node_id] = self
@@ -563,7 +563,7 @@ class Communication(Completable):
                 link.principal = principal_of(hello.delegation, link.peer_id)
             self._require_admission(link)
         self._handshakes.end(link, succeeded=True)
-        if not link.dialed and not self._has_room_for(link, hello):
+        if not link.dialed and not self._has_capacity_for(link, hello):
             text = (
                 f"{self.name or 'the node'} has reached max_links={self.limits.max_links}; try again later, use "
                 "another node, or give this one more memory or a larger max_links"
@@ -627,14 +627,14 @@ class Communication(Completable):
     # ---- inside ----
 
     def _accepted(self, sock: socket.socket, address: str, listener: ServerSocket) -> None:
-        if not leaves_room_for_files(sock.fileno()):
+        if not leaves_spare_descriptors(sock.fileno()):
             self.stats.refused["open_files"] += 1
             self.events.emit("refused", address=address, reason="open_files", error=_NO_FILES)
             sock.close()
         elif (link := self.add_link(sock, address, listener.context, listener)) is not None:
             self._handshakes.begin(link)
 
-    def _has_room_for(self, link: Link, hello: Hello) -> bool:
+    def _has_capacity_for(self, link: Link, hello: Hello) -> bool:
         """Whether an accepted link may open. Only the hello tells a node from a client that has the same secret."""
         allowed = self.limits.max_links
         if link.role is Role.NODE and hello.listen:

@@ -91,7 +91,7 @@ class Dialer:
         self._until = until
         self._any_address = any_address
         self._was_turned_away = False
-        """Whether the last handshake has ended because the node had no room."""
+        """Whether the last handshake has ended because the node had no capacity."""
         self._drops = 0
         self._addresses: list[tuple[socket.AddressFamily, tuple[object, ...]]] = []
         self._backoff = communication.limits.reconnect_min

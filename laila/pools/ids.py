@@ -128,7 +128,7 @@ def selects(reference: str, *selectors: str) -> bool:
 
 
 def application_entry(application: str, key: str) -> str:
-    """Return the key under which the whole pool has a record of an application. "" is no application."""
+    """Return the key under which the whole pool has a record of an application. "" means none."""
     return f"{application}/{key}{APPLICATION_ENTRY}" if application else key
 
 

@@ -335,11 +335,11 @@ class LailaSession(SystemSession):
         timeout = self.thresholds.ready_within
         runs = self.context.is_running
         try:
-            self._make_room(name, has_started=False)
+            self._raise_limits(name, has_started=False)
             argv = command("node", wait=f"{timeout:g}", **common_options(self.topology))
             client = RemoteClient(self.driver.open(name, argv), name)
             client.handshake(f"the client on {name}", timeout + START_TIMEOUT, wanted=lambda: runs(name))
-            self._make_room(name, has_started=True)
+            self._raise_limits(name, has_started=True)
         except LabError as error:
             raise LabError(self._why_not_joined(name, error)) from error
         former = self.clients.get(name)
@@ -360,9 +360,9 @@ class LailaSession(SystemSession):
         how = "" if code is None else f" (exit code {code})"
         return f"{name} exited right after it started: {_last_words(self.driver.logs(name))}{how}"
 
-    def _make_room(self, name: str, *, has_started: bool) -> None:
+    def _raise_limits(self, name: str, *, has_started: bool) -> None:
         if (deployment := self._deployment) is not None:
-            limits = deployment.make_room(name, has_started=has_started)
+            limits = deployment.raise_limits(name, has_started=has_started)
             if has_started and name in self.names:
                 self.limits[name] = limits
 

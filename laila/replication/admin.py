@@ -627,14 +627,17 @@ def _next_change(current: Membership, wanted: dict[str, str]) -> tuple[str, Memb
 def _row(member: MemberInfo, status: Any, latest: dict[str, Any]) -> dict[str, Any]:
     """Describe one member, by its own status and the leader's."""
     row: dict[str, Any] = {"id": member.id, "address": member.address, "voter": member.voter, "leader": False}
-    row |= dict.fromkeys(("revision", "lag", "rows", "bytes", "room", "quarantined")) | {"cannot_reach": {}}
+    row |= dict.fromkeys(("revision", "lag", "rows", "bytes", "free_bytes", "quarantined")) | {
+        "cannot_reach": {}
+    }
     seen_by_leader = latest.get("followers", {}).get(member.id, {})
     if not isinstance(status, dict):
         return row | {"state": UNREACHABLE, "error": str(status)}
     if status["store"] not in ("", latest["store"]):
         return row | {"state": FOREIGN, "error": "it belongs to another store"}
     row |= {
-        name: status[name] for name in ("revision", "rows", "bytes", "room", "quarantined", "cannot_reach")
+        name: status[name]
+        for name in ("revision", "rows", "bytes", "free_bytes", "quarantined", "cannot_reach")
     }
     state = status["state"]
     error = status["reason"]

@@ -39,7 +39,7 @@ PRESENT = -1
 
 Count = Annotated[int, Meta(ge=0, le=(1 << 63) - 1)]
 Revision = Annotated[int, Meta(ge=0, le=MAX_REVISION)]
-"""A revision that a request may set. The store has room to count on from there."""
+"""A revision that a request may set. The store has space to count on from there."""
 Size = Annotated[int, Meta(ge=0, le=1 << 40)]
 Seconds = Annotated[float, Meta(gt=-1e12, lt=1e12)]
 Key = Annotated[bytes, Meta(min_length=1, max_length=1 << 17)]

@@ -203,7 +203,7 @@ class Downloads:
                 request, (piece,) = next(answers)
             except NotFound:
                 raise _Unusable from None
-            if not piece:
+            if isinstance(piece, protocol.Missing):
                 raise NotFound("the snapshot has ended, or its member no longer leads; try again")
             if len(piece) != request.size:
                 raise _Unusable
@@ -228,7 +228,7 @@ def pipelined(
     sent = deque[tuple[R, float, Flight, Attempt | None]]()
     try:
         while True:
-            while window.has_room(len(sent)) and (following := next(requests, None)):
+            while window.has_capacity(len(sent)) and (following := next(requests, None)):
                 request, size, allowance = following
                 attempt = client.transport.send_ahead(request)
                 sent.append((request, allowance, window.send(size), attempt))

@@ -125,7 +125,7 @@ class LocalTransport:
             self.store = self._replicas[address].directory.identity.store
             try:
                 return self.to_member(address, replace(request, store=self.store), self._timeout)
-            except Busy as error:  # no thread removes the files that hold the room
+            except Busy as error:  # no thread removes the files that hold the space
                 time.sleep(timeouts.TICK / 2)
                 self._checkpoint()
                 raise NotLeader(str(error)) from error
@@ -513,7 +513,7 @@ class LocalTransport:
                 )
 
     def warn_of_outsiders(self) -> None:
-        """Warn if a listed directory is no member, since its user takes it for a replica."""
+        """Warn if a listed directory is not a member, since its user takes it for a replica."""
         with self.exclusive():
             members = dict(self._members())
             ids = {member.id for member in members[self._leader() or self._elect()].raft.log.membership}

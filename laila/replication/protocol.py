@@ -9,7 +9,8 @@ Requests are msgspec records. Decoding one validates it, in less time than msgpa
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import Annotated, Any, ClassVar, Literal, NamedTuple, Union
+from enum import Enum
+from typing import Annotated, Any, ClassVar, NamedTuple, Union
 
 import msgspec
 from msgspec import Meta
@@ -63,8 +64,17 @@ class Request(Record, frozen=True):
         """Check what the types cannot express. Raises BadValue."""
 
 
-class Pieces(list[Buffer | Literal[False] | None]):
-    """An answer with pieces of large values, and False or None for missing ones. A link sends it without a copy."""
+class Missing(Enum):
+    """Why a member has not sent a piece of a large value. The values are those on the wire."""
+
+    LOST = False
+    """The member needs that value too, and has no intact copy."""
+    NOT_HERE = None
+    """The member does not have the value, which is not a sign of damage."""
+
+
+class Pieces(list[Buffer | Missing]):
+    """An answer with pieces of large values. A link sends it without a copy."""
 
 
 # -- reading --
@@ -259,7 +269,7 @@ class Sender(Record, frozen=True):
 
     Attributes:
         address: Its address in its membership.
-        room: The bytes that it can still store.
+        free_bytes: The bytes that it can still store.
         time: Its Unix time.
         last: The index at which its log ends.
         hash: That of its table, at the index `applied`.
@@ -273,7 +283,7 @@ class Sender(Record, frozen=True):
     address: Address
     advertised: Address
     node: Id
-    room: int
+    free_bytes: int
     time: Seconds
     commit: Count
     last: Count

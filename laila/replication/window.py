@@ -59,7 +59,7 @@ class Window:
         size = self._size
         return min(FULL_PIECE, size // min(_PIECES, self._requests, size // MIN_PIECE))
 
-    def has_room(self, requests: int) -> bool:
+    def has_capacity(self, requests: int) -> bool:
         """Return whether a transfer that has this many requests in flight may send another."""
         if requests:
             return requests < self._requests and self._in_flight + self.piece_size <= self._size

@@ -46,7 +46,7 @@ from laila.errors import (
 )
 from laila.locks.base import Holder
 from laila.locks.lock_server import ServerSettings
-from laila.locks.table_lock import StoreLocks, TableHold
+from laila.locks.table_lock import StoreTableService, TableHold
 from laila.pools.backend import may_have_run
 from laila.replication import timeouts
 from laila.stores import lineage, rows
@@ -86,8 +86,8 @@ class TableStore:
         self.keys = keys
         self._timeout = timeout
         settings = ServerSettings(ttl=timeouts.LEASE, prefix="")
-        self._edit_locks = StoreLocks(table, settings, node, EDIT_LOCKS)
-        self._save_locks = StoreLocks(table, settings, node, SAVE_LOCKS)
+        self._edit_locks = StoreTableService(table, settings, node, EDIT_LOCKS)
+        self._save_locks = StoreTableService(table, settings, node, SAVE_LOCKS)
         self._directories = directories
         self._guard = guard
 

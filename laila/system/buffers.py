@@ -150,13 +150,13 @@ def in_memory(buffers: Iterable[Buffer | Extent]) -> int:
 
 
 def foresee(size: int) -> None:
-    """Make room for this many bytes before they are fetched. They are still counted afterwards."""
+    """Make space for this many bytes before they are fetched. They are still counted afterwards."""
     count(size)
     count(-size)
 
 
 def foreseen(items: Iterable[T], size: Callable[[T], int]) -> Iterator[T]:
-    """Yield the items of a listing, making room for them as it grows. `size` gives the length of an item's name."""
+    """Yield the items of a listing, making space for them as it grows. `size` gives the length of an item's name."""
     if not counting():
         yield from items
         return
@@ -201,16 +201,16 @@ def fill(target: memoryview, source: memoryview) -> None:
 def chunks(pieces: Iterable[Buffer], size: int) -> Iterator[bytes | memoryview]:
     """Yield the bytes of `pieces` one after the other, in chunks of `size` bytes and a last one, which may be empty."""
     pending: list[memoryview] = []
-    room = size
+    remaining = size
     for piece in pieces:
         rest = memoryview(piece).cast("B")
-        while rest.nbytes >= room:
-            yield b"".join([*pending, rest[:room]]) if pending else rest[:room]
-            rest = rest[room:]
+        while rest.nbytes >= remaining:
+            yield b"".join([*pending, rest[:remaining]]) if pending else rest[:remaining]
+            rest = rest[remaining:]
             pending = []
-            room = size
+            remaining = size
         pending.append(rest)
-        room -= rest.nbytes
+        remaining -= rest.nbytes
     yield pending[0] if len(pending) == 1 else b"".join(pending)
 
 

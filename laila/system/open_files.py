@@ -17,7 +17,7 @@ def raise_file_limit(wanted: int = 1 << 20) -> None:
             resource.setrlimit(resource.RLIMIT_NOFILE, (limit, hard))
 
 
-def leaves_room_for_files(descriptor: int) -> bool:
+def leaves_spare_descriptors(descriptor: int) -> bool:
     """Whether a new link may keep this descriptor. The highest ones stay free, so that the node can still write.
 
     The system gives out the lowest free descriptor, so all below this one are in use.

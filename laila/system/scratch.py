@@ -35,7 +35,7 @@ _RELEASE_EVERY = 0.01
 def temporary_map(size: int) -> mmap.mmap:
     """Return the shared map of a new file in TMPDIR. Raises StorageError."""
     with _temporary_file() as descriptor:
-        _require_room(size)
+        _require_space(size)
         allocate_blocks(descriptor, 0, size)  # writing to a hole of a map on a full disk raises SIGBUS
         return map_file(descriptor, size, shared=True)
 
@@ -49,7 +49,7 @@ def _temporary_file() -> Iterator[int]:
         yield file.fileno()
 
 
-def _require_room(size: int) -> None:
+def _require_space(size: int) -> None:
     """Leave free what a replica on the same disk needs for removals. Raises OSError."""
     usage = shutil.disk_usage(tempfile.gettempdir())
     if size > usage.free - kept_free(usage.total):
@@ -97,7 +97,7 @@ class Scratch:
             raise self._no_disk()
         with _temporary_file() as descriptor:
             for piece in chain([beginning], rest):
-                _require_room(len(piece))
+                _require_space(len(piece))
                 write_all(descriptor, piece)
             return self._watched(map_file(descriptor, os.fstat(descriptor).st_size, shared=True))
 

@@ -47,7 +47,7 @@ from laila.system.files.durable_files import (
 )
 from laila.system.files.extents import BLOCK, THRESHOLD, Extent
 from laila.system.files.reserve import kept_free
-from laila.system.open_files import leaves_room_for_files
+from laila.system.open_files import leaves_spare_descriptors
 
 COLLECT_INTERVAL = 30.0
 """Seconds without a job after which open files cause a garbage collection."""
@@ -57,7 +57,7 @@ _MAX_UNSYNCED = 32 * BLOCK
 _SYNC_SECONDS = 0.2
 """How long a sync of a lasting file should take. The log and the probe of a replica wait behind it."""
 _MANY = 16
-"""Room is short if it does not suffice for this many values like the next one."""
+"""Space is short if it does not suffice for this many values like the next one."""
 _FILE_COST = 1500
 _BLOCK_COST = 150
 """Bytes of memory for an open file, and for the digest of each of its blocks."""
@@ -104,24 +104,24 @@ class Spool:
     def create(self, size: int, *, fits_memory: bool = False) -> BlockFile:
         """Return an empty temporary file for this many bytes. Raises StorageError.
 
-        The disk must have room for every temporary file and for a second copy of it, which its pool is going to write.
-        On a replica that is short of room, a value that `fits_memory` gets no file: while it waits for its reservation,
-        it would take the room of the writes before it.
+        The disk must have space for every temporary file and for a second copy of it, which its pool is going to write.
+        On a replica that is short of space, a value that `fits_memory` gets no file: while it waits for its
+        reservation, it would take the space of the writes before it.
         """
         copies = _MANY if fits_memory and self.is_lasting else 2
         with reported(f"keep a large value in {self.directory}"):
             with self._open_nameless() as opened:
                 file = self.adopt(opened.fileno(), size)
                 device = os.fstat(opened.fileno()).st_dev
-            room = self.room()
+            free_bytes = self.free_bytes()
         with self._lock:
             others = [other for other, its_device in self._temporary.items() if its_device == device]
-            room -= sum(2 * other.size - other.written for other in others if not other.closed)
-            if copies * size <= room:
+            free_bytes -= sum(2 * other.size - other.written for other in others if not other.closed)
+            if copies * size <= free_bytes:
                 self._temporary[file] = device
                 return file
         file.close()
-        raise self.no_room(size, room)
+        raise self.no_space(size, free_bytes)
 
     def copy(self, pieces: Iterable[Buffer], size: int) -> BlockFile:
         """Return a temporary file with these `size` bytes. Raises StorageError."""
@@ -137,7 +137,7 @@ class Spool:
 
     def adopt(self, descriptor: int, size: int) -> BlockFile:
         """Return a file that does not change, with a descriptor of its own. Raises OSError."""
-        if not leaves_room_for_files(descriptor):
+        if not leaves_spare_descriptors(descriptor):
             raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
         return BlockFile(self, os.dup(descriptor), size)
 
@@ -145,7 +145,7 @@ class Spool:
         """Begin a read of this many records."""
         return Placement(self, records)
 
-    def room(self) -> int:
+    def free_bytes(self) -> int:
         """Return the free bytes beyond those that a replica on this disk needs for removals. Raises OSError."""
         usage = shutil.disk_usage(self.directory)
         return usage.free - kept_free(usage.total)
@@ -166,9 +166,9 @@ class Spool:
                 return os.fdopen(descriptor, "r+b", buffering=0)
         return tempfile.TemporaryFile(dir=self.directory, prefix=".spool-", buffering=0)
 
-    def no_room(self, size: int, room: int) -> StorageError:
+    def no_space(self, size: int, free_bytes: int) -> StorageError:
         return StorageError(
-            f"the disk of {self.directory} has room for {max(0, room):,} bytes, and a value of {size:,} bytes needs "
+            f"the disk of {self.directory} has {max(0, free_bytes):,} free bytes, and a value of {size:,} bytes needs "
             "twice its size while it is transferred; enlarge the disk, free some space, or send fewer values at once",
             reason="ENOSPC",
             executed="no",
@@ -178,21 +178,21 @@ class Spool:
 class Placement:
     """Decides for each record of one read whether it stays in a file."""
 
-    __slots__ = ("_room", "spool")
+    __slots__ = ("_space", "spool")
 
     def __init__(self, spool: Spool, records: int) -> None:
         self.spool = spool
-        # A call on several entries may take several reads, and needs room for their heads too.
-        self._room = spool.threshold if records == 1 else spool.threshold // 4
+        # A call on several entries may take several reads, and needs space for their heads too.
+        self._space = spool.threshold if records == 1 else spool.threshold // 4
 
     def count_in_memory(self, sizes: Iterable[int]) -> int:
         """Return how many of the next records, which have these sizes, will be in memory before the first file."""
-        return bisect_right(list(accumulate(sizes)), self._room)
+        return bisect_right(list(accumulate(sizes)), self._space)
 
     def in_file(self, size: int, open_file: Callable[[], Extent]) -> Extent | None:
         """Return what `open_file` does, or None if a record of this size belongs in memory. Raises OSError."""
-        if size <= max(self._room, _SMALL_RECORD):
-            self._room -= size
+        if size <= max(self._space, _SMALL_RECORD):
+            self._space -= size
             return None
         buffers.announce_long_read()
         buffers.count(_FILE_COST + size // BLOCK * _BLOCK_COST)
@@ -284,8 +284,8 @@ class BlockFile:
         self._digests[self.written // BLOCK] = blake3(block).digest()
         with self._in_use, reported(f"keep a large value in {self.spool.directory}"):
             self._require_open()
-            if (room := self.spool.room()) < len(block):  # others have filled the disk since
-                raise self.spool.no_room(self.size, room + self.written)
+            if (free_bytes := self.spool.free_bytes()) < len(block):  # others have filled the disk since
+                raise self.spool.no_space(self.size, free_bytes + self.written)
             self._write(self.written, block)
             if self.spool.is_lasting:
                 self._write_back(len(block))

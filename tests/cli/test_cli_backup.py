@@ -67,7 +67,7 @@ def open_pool(nodes: Nodes, replicas: str) -> ReplicatedPool:
 def run(nodes: Nodes, replicas: str, *words: str, code: int = 0, stdin: bytes = b"") -> Any:
     """Run an action with a new key, as a Job does. `replicas` are nodes, or the name of a directory."""
     env = {
-        "LAILA_STORE": replicas if "://" in replicas else f"{nodes.folder / replicas},",
+        "LAILA_STORE": replicas if "://" in replicas else f"replicas:{nodes.folder / replicas}",
         "LAILA_SECRET_FILE": str(nodes.secret_file),
         "LAILA_STATE_DIR": str(nodes.folder / os.urandom(4).hex()),
     }

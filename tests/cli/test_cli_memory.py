@@ -109,7 +109,7 @@ def store(shell: Shell, request: pytest.FixtureRequest) -> Iterator[str]:
     elif kind == "pool of nodes":
         yield f"laila://{shell.start_node()}/files"
     else:
-        yield {"directory": "new", "replica": "new,"}.get(kind, f"{kind}:{shell.folder}/new")
+        yield {"directory": "new", "replica": "replicas:new"}.get(kind, f"{kind}:{shell.folder}/new")
 
 
 def write_backup(shell: Shell, name: str, *, has_entry: bool) -> None:
@@ -173,7 +173,17 @@ def test_a_killed_backup_leaves_none(shell: Shell) -> None:
     with laila.ReplicatedPool([shell.folder / "replica"]) as pool:
         pool["key"] = 1
     die = "import os, laila.backup.dump; laila.backup.dump.Dump.finish = lambda _: os.kill(os.getpid(), 9)"
-    command = [sys.executable, "-c", die + PROGRAM, "", "backup", "create", "backups/", "--store", "replica,"]
+    command = [
+        sys.executable,
+        "-c",
+        die + PROGRAM,
+        "",
+        "backup",
+        "create",
+        "backups/",
+        "--store",
+        "replicas:replica",
+    ]
     assert (
         forked.run(command, cwd=shell.folder, env=environment(shell.variables), timeout=120).returncode == -9
     )

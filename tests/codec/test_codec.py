@@ -546,7 +546,7 @@ def test_a_value_that_contains_itself_is_too_deep() -> None:
     ids=lambda value: str(value)[:40],
 )
 def test_items_have_a_limit(value: Any, items: int) -> None:
-    """A list counts its elements, a dict two for each pair, a mark or a name one."""
+    """A list counts its elements, a dict two for each pair, a type tag or a name one."""
     with limited(max_items=items):
         encoded = encode(value)
         assert essence(decode(encoded)) == essence(value)

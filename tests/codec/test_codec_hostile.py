@@ -75,7 +75,7 @@ def ndarray(dtype: Any, order: Any, data: Any, *lengths: Any) -> bytes:
 
 def test_intact_bytes_that_this_program_cannot_read_are_not_corrupt() -> None:
     for head, advice in (
-        (b"\x91\xd4\x00\xee", "mark 238.*upgrade laila"),
+        (b"\x91\xd4\x00\xee", "tag 238.*upgrade laila"),
         (b"\xd4\x7f\x01", "code 127.*upgrade laila"),
         (forged("collections.defaultdict", {}).head, "upgrade laila"),
         (forged("os.system", "true").head, "upgrade laila"),

@@ -191,7 +191,7 @@ def test_random_bytes_do_no_harm(head: bytes) -> None:
 
 
 pieces = st.sampled_from(
-    [b"\xd4\x00" + bytes([mark]) for mark in range(16)]
+    [b"\xd4\x00" + bytes([tag]) for tag in range(16)]
     + [b"\xc7\x05" + bytes([code]) for code in range(12)]
     + [
         bytes([byte])

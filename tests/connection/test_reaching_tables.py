@@ -108,7 +108,7 @@ def test_clients_spread_over_the_nodes() -> None:
         assert used == {0, 1, 2}
 
 
-def test_a_large_value_goes_to_a_node_that_has_room_for_it(
+def test_a_large_value_goes_to_a_node_that_has_space_for_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     value = bytes(THRESHOLD + 1)
@@ -118,9 +118,9 @@ def test_a_large_value_goes_to_a_node_that_has_room_for_it(
         pool.backend.spool = Spool(tmp_path, 0)
     limits = laila.Limits(max_body=THRESHOLD)
     with serving(*pools, limits=limits) as (address, _), open_table(address, SECRET) as table:
-        monkeypatch.setattr(pools[0].backend.spool, "room", lambda: 0)
+        monkeypatch.setattr(pools[0].backend.spool, "free_bytes", lambda: 0)
         assert table.put("tasks/a", None, value)
-        monkeypatch.setattr(pools[1].backend.spool, "room", lambda: 0)
+        monkeypatch.setattr(pools[1].backend.spool, "free_bytes", lambda: 0)
         with pytest.raises(StorageError, match="twice its size"):
             table.put("tasks/b", None, value)
 
@@ -131,14 +131,14 @@ def test_a_large_value_waits_for_a_node_that_is_still_connecting(
     pools = [FilesystemPool(tmp_path) for _ in range(2)]
     for pool in pools:
         pool.backend.spool = Spool(tmp_path, 0)
-    monkeypatch.setattr(pools[0].backend.spool, "room", lambda: 0)
+    monkeypatch.setattr(pools[0].backend.spool, "free_bytes", lambda: 0)
     with serving(*pools, limits=laila.Limits(max_body=THRESHOLD)) as (address, nodes):
         connected_peer = Links.peer
-        with_room = nodes[1].communication.connections[0].port
+        with_space = nodes[1].communication.connections[0].port
         connects_at = time.monotonic() + 0.5
 
         def slow_peer(links: Links, node_address: str, **options: bool) -> Peer:
-            if f":{with_room}/" in node_address and time.monotonic() < connects_at:
+            if f":{with_space}/" in node_address and time.monotonic() < connects_at:
                 raise StillConnecting(f"{node_address} does not answer")
             return connected_peer(links, node_address, **options)
 
@@ -159,8 +159,9 @@ def test_the_clients_of_a_lock_agree_on_a_node_and_locks_spread(
         connect_to_all(nodes)
         connect = partial(laila.locks.connect, address, secret=SECRET, ttl=600, timeout=60)
         with connect() as one, connect() as other:
-            used = [node_of(one, name) for name in "abcdefgh"]
-            assert used == [node_of(other, name) for name in "abcdefgh"]
+            # The ids of the nodes are random. With this many names, one gets none in fewer than 1 of 10**10 runs.
+            used = [node_of(one, f"lock-{number}") for number in range(64)]
+            assert used[:8] == [node_of(other, f"lock-{number}") for number in range(8)]
         assert set(used) == {0, 1, 2}
 
 
@@ -221,7 +222,7 @@ def test_one_slow_read_does_not_delay_a_waiter(monkeypatch: pytest.MonkeyPatch) 
     assert reads == pytest.approx([0, 3, 6 + 3 * PAUSE_FACTOR, 6 + 3 * PAUSE_FACTOR], abs=0.1)
 
 
-def test_a_wait_that_a_node_has_no_room_for_becomes_a_read(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_wait_that_a_node_has_no_space_for_becomes_a_read(monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse(*arguments: object) -> None:
         raise Busy("too many calls are waiting")
 

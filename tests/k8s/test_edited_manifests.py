@@ -164,7 +164,7 @@ def test_a_copy_that_cannot_start_says_what_to_do(
 
 
 def test_sound_edits_end_ok(tmp_path: Path) -> None:
-    """An application beside the nodes, a label in all selectors, and a limit that leaves no room for clients."""
+    """An application beside the nodes, a label in all selectors, and a limit that leaves no capacity for clients."""
     container = {"name": "web", "image": IMAGE, "command": ["python3", "-m", "http.server"]}
     pod = {"metadata": {"labels": {"app": "shop"}}, "spec": {"containers": [container]}}
     spec = {"selector": {"matchLabels": {"app": "shop"}}, "template": pod}

@@ -59,7 +59,7 @@ def test_kind_fits_on_one_small_machine(clusters: dict[str, Manifests]) -> None:
 
 @pytest.mark.parametrize("cluster", ["production", "external-secrets"])
 def test_production_is_strict(clusters: dict[str, Manifests], cluster: str) -> None:
-    """No two nodes on one machine, zones evenly, memory that is its own, an image that cannot change, more room."""
+    """No two nodes on one machine, zones evenly, memory that is its own, an image that cannot change, more capacity."""
     m, simple = clusters[cluster], clusters["replicated"]
     assert set(m.pod["affinity"]["podAntiAffinity"]) == {HARD}
     whens = {
@@ -69,11 +69,11 @@ def test_production_is_strict(clusters: dict[str, Manifests], cluster: str) -> N
     resources = m.node["resources"]
     assert resources["requests"]["memory"] == resources["limits"]["memory"]
     assert "@sha256:" in m.node["image"]
-    assert room(m) > room(simple)
+    assert capacity(m) > capacity(simple)
     assert config_of(m).limits.max_body > config_of(simple).limits.max_body
 
 
-def room(m: Manifests) -> float:
+def capacity(m: Manifests) -> float:
     (claim,) = m.nodes["volumeClaimTemplates"]
     return quantity(claim["spec"]["resources"]["requests"]["storage"])
 

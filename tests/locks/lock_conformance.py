@@ -186,7 +186,7 @@ class LockConformance:
             assert got.token > hold.token
             got.release()
 
-    def test_who_timed_out_left_nothing_behind(self, service, another):
+    def test_timed_out_waiter_leaves_the_queue(self, service, another):
         """After a timeout the lock is free for all when its holder lets go, also for the one who gave up."""
         mine, theirs = service.lock("a"), another.lock("a")
         hold = mine.acquire(0)

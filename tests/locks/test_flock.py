@@ -739,7 +739,7 @@ class TestPlaces:
                 assert hold.token == 0
 
     def test_on_a_full_volume(self, small_disk: Path) -> None:
-        """No room for a token, no lock; it works again when there is room."""
+        """No capacity for a token, no lock; it works again when there is capacity."""
         with FlockService(small_disk / "locks") as service:
             filler = small_disk / "filler"
             with filler.open("wb", buffering=0) as file, pytest.raises(OSError, match="No space"):

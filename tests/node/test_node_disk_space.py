@@ -1,4 +1,4 @@
-"""A node whose disk is full is not ready, says why in one line, and is ready again when there is room."""
+"""A node whose disk is full is not ready, says why in one line, and is ready again when there is space."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def fill(place: Path) -> Path:
     return file
 
 
-def test_room_and_no_room(small: Path, tmp_path: Path) -> None:
+def test_space_and_no_space(small: Path, tmp_path: Path) -> None:
     (small / "state").mkdir()
     both = (small / "state", small)
     assert disk_problems(both) == []
@@ -57,7 +57,7 @@ def test_room_and_no_room(small: Path, tmp_path: Path) -> None:
     assert disk_problems([tmp_path / "not there"]) == []
 
 
-def test_a_node_without_room_is_not_ready_and_says_so_once(nodes: Nodes, small: Path) -> None:
+def test_a_node_without_space_is_not_ready_and_says_so_once(nodes: Nodes, small: Path) -> None:
     node = nodes.node("n1", "--replicas", f"store={small}/replica").start().ready()
     earlier = sum(event["event"] in ("not ready", "ready again") for event in node.events())
     file = fill(small)

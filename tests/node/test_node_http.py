@@ -136,7 +136,7 @@ def test_dribbling_client_is_sent_away_in_time(server: HttpServer) -> None:
     assert time.monotonic() - started > 0.4
 
 
-def test_silent_clients_beyond_the_bound_make_room() -> None:
+def test_silent_clients_beyond_the_bound_are_closed() -> None:
     """A hundred connections that never speak hold 8 slots at most, and /healthz does not wait until they time out."""
     patient = replace(LIMITS, request_seconds=3600.0)
     server = HttpServer("127.0.0.1", 0, {"/healthz": Route(lambda: Response(b"ok"))}, patient)

@@ -358,7 +358,7 @@ def test_the_session_survives_a_fuzzer() -> None:
 
 
 def test_bodies_wait_for_the_budget() -> None:
-    """Two large values at once where there is room for one: both arrive, one after the other."""
+    """Two large values at once where there is capacity for one: both arrive, one after the other."""
     import numpy as np
 
     limits = Limits(body_budget=5 * 2**20)
@@ -389,7 +389,7 @@ def test_a_body_over_the_limit_is_a_clear_error() -> None:
         assert peer.keys("store").data == [big.global_id]
 
 
-def test_large_answers_wait_for_room_and_large_batches_are_refused(tmp_path: Path) -> None:
+def test_large_answers_wait_for_capacity_and_large_batches_are_refused(tmp_path: Path) -> None:
     """Many entries asked for at once: a node that read all of them would be killed for its memory."""
     from laila.errors import LimitExceeded
     from laila.pools import SqlitePool

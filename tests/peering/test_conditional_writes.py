@@ -461,7 +461,7 @@ def test_a_prefix_with_too_many_entries_is_refused(
 
 @only("peer sqlite", "relay memory")
 @pytest.mark.parametrize("limits", [replace(FAST, max_requests=128, workers=2)])
-def test_waiters_take_no_threads_and_leave_room_for_other_calls(at: Setup) -> None:
+def test_waiters_take_no_threads_and_leave_capacity_for_other_calls(at: Setup) -> None:
     async def main() -> None:
         before = set(threading.enumerate())
         tasks = [asyncio.create_task(at.api.wait_for_async("k")) for _ in range(64)]

@@ -48,7 +48,7 @@ def test_a_dropped_handshake_is_repeated_until_the_timeout(monkeypatch: pytest.M
     drops = iter(range(12))
     monkeypatch.setattr("laila.peering.dialer.MAX_DOUBLINGS", 0)
     monkeypatch.setattr(
-        "laila.peering.communication.leaves_room_for_files", lambda _: next(drops, None) is None
+        "laila.peering.communication.leaves_spare_descriptors", lambda _: next(drops, None) is None
     )
     with node("hub") as (hub, port), DefaultPolicy(limits=FAST) as guest:
         assert (

@@ -86,7 +86,7 @@ def test_a_full_node_tells_clients_why_and_still_admits_nodes(monkeypatch: pytes
         late.add_peer(port.address, SECRET)
 
 
-def test_a_credential_does_not_get_the_room_of_nodes() -> None:
+def test_a_credential_does_not_get_the_capacity_of_nodes() -> None:
     with node(limits=replace(QUIET, max_links=1)) as (_, port), hand_moved(port.port), node() as (client, _):
         with pytest.raises(Unreachable, match="max_links"):
             client.add_peer(port.address, credential(SECRET, Role.WRITE))

@@ -13,7 +13,7 @@ import pytest
 from laila import Limits, Policy, constant
 from laila.peering import request_handler
 from laila.peering.limits import MIB
-from laila.peering.transport.memory_budget import Claim, MemoryBudget
+from laila.peering.transport.memory_budget import MemoryBudget, MemoryClaim
 from laila.peering.verbs.versioned_operations import SERVICE, VersionedRequest
 from laila.peering.wire.frames import MAX_INLINE
 from laila.peering.wire.messages import Opcode, pack_call
@@ -130,7 +130,7 @@ def test_a_write_that_was_given_up_too_late_keeps_its_order(monkeypatch: pytest.
         peer.link.cancel(older)
         newer = peer.memorize(constant("newer", nickname="k"))
         [link] = server.communication._links
-        wait_until(lambda: newer.done or len(link.admission.held_back) == 2, "the newer write to arrive")
+        wait_until(lambda: newer.done or len(link.dispatch_order.held_back) == 2, "the newer write to arrive")
         resume.set()
         newer.wait(30)
         wait_until(lambda: link.idle, "both writes to end")
@@ -189,7 +189,7 @@ def test_no_link_and_no_pool_gets_a_whole_budget(greedy: str) -> None:
 
 
 def test_small_claims_overtake_a_large_one_but_do_not_starve_it() -> None:
-    budget, granted = MemoryBudget(80), list[Claim]()
+    budget, granted = MemoryBudget(80), list[MemoryClaim]()
     first = budget.take(30, "a", "a")
     budget.ask(60, "b", "b", lambda claim: not granted.append(claim), lambda: True)
     assert [budget.take(10, "c", "c") is not None for _ in range(3)] == [True, True, False]

@@ -106,9 +106,11 @@ def site(tmp_path: Path) -> Iterator[Site]:
     spool.files.clear()  # the finalizer of each file refers to the spool
 
 
-def leave_free(monkeypatch: pytest.MonkeyPatch, room: int) -> None:
+def leave_free(monkeypatch: pytest.MonkeyPatch, free_bytes: int) -> None:
     usage = shutil.disk_usage("/")
-    monkeypatch.setattr(shutil, "disk_usage", lambda _: usage._replace(free=kept_free(usage.total) + room))
+    monkeypatch.setattr(
+        shutil, "disk_usage", lambda _: usage._replace(free=kept_free(usage.total) + free_bytes)
+    )
 
 
 @contextmanager
@@ -170,7 +172,7 @@ def test_a_pool_without_a_spool_refuses_it(site: Site) -> None:
         site.peer.memorize(constant(LARGE), pool="store").wait(60)
 
 
-def test_a_disk_needs_room_for_two_copies_beside_the_reserve(
+def test_a_disk_needs_space_for_two_copies_beside_the_reserve(
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     leave_free(monkeypatch, 2 * len(LARGE) - 1)
@@ -184,7 +186,7 @@ def test_a_disk_needs_room_for_two_copies_beside_the_reserve(
     assert site.get() == LARGE
 
 
-def test_transfers_share_the_room_of_their_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_transfers_share_the_space_of_their_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     leave_free(monkeypatch, 3 * MIB)
     first = Spool(tmp_path, MIB).create(MIB)
     with pytest.raises(StorageError, match="fewer values at once"):
@@ -582,7 +584,7 @@ def test_a_slow_disk_gets_little_of_a_lasting_file_at_once_and_is_known_to_work(
     assert synced_after == [1, 2, 3]
 
 
-def test_a_value_that_fits_into_memory_leaves_the_last_room_of_a_replica_to_others(
+def test_a_value_that_fits_into_memory_leaves_the_last_space_of_a_replica_to_others(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     size = 1024 * MIB

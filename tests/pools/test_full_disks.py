@@ -1,4 +1,4 @@
-"""Removing makes room on a real disk that is full, whoever has filled it."""
+"""Removing frees space on a real disk that is full, whoever has filled it."""
 
 from __future__ import annotations
 

@@ -23,11 +23,12 @@ from laila.errors import LailaError, Unreachable
 from laila.replication import admin, client, timeouts
 from laila.replication.addresses import node_address
 from laila.replication.commands import pack
+from laila.replication.links import pieces_from_wire, to_wire
 from laila.replication.member.host import Reply, outcome_of
 from laila.replication.member.member import Member
 from laila.replication.member.replica import Replica
 from laila.replication.member.requests import store_id
-from laila.replication.protocol import ANY, Deliver, Found, Request, Totals, answer_decoder, validated
+from laila.replication.protocol import ANY, Deliver, Found, Pieces, Request, Totals, answer_decoder, validated
 from laila.replication.raft.core import Raft
 from laila.replication.raft.messages import AppendRequest, MemberInfo, Message
 from laila.replication.storage import directory, former_members
@@ -102,7 +103,11 @@ class Machine:
                 return
             if self.member is not None:
                 self._cluster.invariants.answered(self.member, request, value)
-            self._emit(partial(reply, answer_decoder(request)(pack(value))))
+            if type(value) is Pieces:
+                answer = pieces_from_wire(*to_wire(value))
+            else:
+                answer = answer_decoder(request)(pack(value))
+            self._emit(partial(reply, answer))
 
         if (replica := self.replica) is not None:
             self._later(0, partial(replica.handle, validated(request), answer))

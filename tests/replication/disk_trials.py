@@ -86,18 +86,18 @@ def failing_leader(cluster: Cluster) -> None:
 
 
 def full_leader(cluster: Cluster) -> None:
-    _give_room(cluster, cluster.chance.choice((0.1, 0.5, 0.9)), [_leader(cluster)])
+    _set_free_space(cluster, cluster.chance.choice((0.1, 0.5, 0.9)), [_leader(cluster)])
     for follower in cluster.voters():
         if follower is not _leader(cluster):
-            _give_room(cluster, 1.5, [follower])
+            _set_free_space(cluster, 1.5, [follower])
     _require_stored(cluster, "a full leader refuses what the others can store")
 
 
 def simultaneous_writes(cluster: Cluster) -> None:
-    _give_room(cluster, 2.5, cluster.voters())
+    _set_free_space(cluster, 2.5, cluster.voters())
     outcomes = _write(cluster, 4)
     stored = sum(not isinstance(outcome, Exception) for outcome in outcomes.values())
-    require(stored >= 2, f"{stored} of four writes are stored, although there is room for two")
+    require(stored >= 2, f"{stored} of four writes are stored, although there is space for two")
 
 
 def full_majority(cluster: Cluster) -> None:
@@ -156,7 +156,7 @@ def _leader(cluster: Cluster) -> Machine:
     return leader
 
 
-def _give_room(cluster: Cluster, values: float, machines: list[Machine]) -> None:
+def _set_free_space(cluster: Cluster, values: float, machines: list[Machine]) -> None:
     for machine in machines:
         machine.disk.capacity = machine.disk.used() + int(values * SIZE)
     cluster.pass_time(2 * timeouts.TICK)

@@ -25,7 +25,7 @@ class SimulatedDisk:
 
     Attributes:
         failure: What the `countdown`-th next fsync raises.
-        full: "new files" if there is no room for those, "all" if there is none for the log either, or "".
+        full: "new files" if there is no space for those, "all" if there is none for the log either, or "".
         capacity: If set, the bytes of large values that it can hold.
         hung_since: When it has stopped responding, or infinity. Its machine makes jobs and fsyncs wait.
         starves_probe: Whether only the member's probe waits, as behind a large transfer on a slow disk.

@@ -30,7 +30,7 @@ from blake3 import blake3
 
 from laila.lab.checkers import swaps
 from laila.lab.checkers.verdict import Verdict
-from laila.replication import client, timeouts, window
+from laila.replication import batch, client, timeouts, window
 from laila.replication.admin import Admin
 from laila.replication.member import expiry, hedge, requests, retention, state_machine, transfers
 from laila.replication.protocol import ANY, OpenSnapshot
@@ -62,14 +62,8 @@ def small_limits(chance: random.Random) -> Iterator[None]:
         (history, {"MAX_BYTES": 2 * LARGE}),
         (state_machine, {"MAX_SESSIONS": choice((2, 100, 100)), "OPERATIONS_PER_STEP": choice((1, 500))}),
         (timeouts, {"CHECKPOINT": choice((0.3, 1.0)), "NO_PROGRESS": 6.0, "HISTORY": 2.0}),
-        (
-            client,
-            {
-                "MAX_INLINE_VALUE": INLINE,
-                "MAX_INLINE_OPERATIONS": choice((150, 1 << 19)),
-                "MAX_WINDOW": 2 * piece,
-            },
-        ),
+        (batch, {"MAX_INLINE_VALUE": INLINE, "MAX_INLINE_OPERATIONS": choice((150, 1 << 19))}),
+        (client, {"MAX_WINDOW": 2 * piece}),
         (transfers, {"MAX_WINDOW": 2 * piece}),
         (window, {"MIN_PIECE": piece // 4, "FULL_PIECE": piece, "MAX_WINDOW": 2 * piece}),
         (expiry, {"STEP_ROWS": 2}),

@@ -12,7 +12,6 @@ import pytest
 
 from laila import ReplicatedPool
 from laila.errors import NotLeader
-from laila.replication import client as client_module
 from laila.replication import protocol
 from laila.replication.batch import Batch, Value
 from laila.replication.client import Client
@@ -99,7 +98,7 @@ def test_a_call_of_several_requests_waits_only_for_its_own_rows(
     begin_expiry(world)
     monkeypatch.setattr(requests, "PAGE_BYTES", 500)
     monkeypatch.setattr(protocol, "MAX_KEYS", 4)
-    monkeypatch.setattr(client_module, "MAX_INLINE_OPERATIONS", 200)
+    monkeypatch.setattr("laila.replication.batch.MAX_INLINE_OPERATIONS", 200)
     assert world.run_program(lambda: CALLS[call](connect(world)))
     assert left(world) > len(CROWD) / 2
 

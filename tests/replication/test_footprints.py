@@ -15,7 +15,7 @@ from unittest.mock import Mock
 import pytest
 
 from laila import ReplicatedPool
-from laila.errors import NotLeader
+from laila.errors import Busy
 from laila.replication import protocol, timeouts
 from laila.replication.commands import Put, Row, Transaction
 from laila.replication.member.footprint import footprint_of, rows_within
@@ -68,7 +68,7 @@ def test_a_row_whose_anchor_was_removed_before_a_restart_is_due(opened: TableFil
 
 
 @pytest.mark.parametrize("outdated", ["versions", "values"])
-def test_the_history_is_trimmed_as_fast_as_the_room_allows(opened: TableFile, outdated: str) -> None:
+def test_the_history_is_trimmed_as_fast_as_the_space_allows(opened: TableFile, outdated: str) -> None:
     for revision in range(2, 5000):
         opened.history.add(row(1000), revision, 0.0, removed=True)
     logged(opened)
@@ -96,7 +96,7 @@ def test_a_damaged_page_in_the_log_stops_a_checkpoint_before_it_begins(opened: T
 
 
 @pytest.mark.parametrize("small", ["all disks", "the followers' disks"])
-def test_writes_that_arrive_together_share_the_room(
+def test_writes_that_arrive_together_share_the_space(
     world: Cluster, monkeypatch: pytest.MonkeyPatch, small: str
 ) -> None:
     usage = SimpleNamespace(f_frsize=MIB, f_blocks=32, f_bavail=6)
@@ -111,7 +111,7 @@ def test_writes_that_arrive_together_share_the_room(
         transaction = Transaction(os.urandom(16), 1, 0, 0, (put,))
         leader.replica.handle(protocol.Write(ANY, transaction, (), False), answers.append)
     assert 2 * MIB < sum(map(footprint_of, log.slice(first))) < 4 * MIB
-    assert all(isinstance(answer, NotLeader) for answer in answers), "the others are asked to try again"
+    assert all(isinstance(answer, Busy) for answer in answers), "the others are asked to try again"
 
 
 def test_reads_do_not_wait_for_the_end_of_a_long_expiry(world: Cluster) -> None:
@@ -130,7 +130,7 @@ def test_reads_do_not_wait_for_the_end_of_a_long_expiry(world: Cluster) -> None:
 @pytest.mark.parametrize("then", ["count", "list"])
 @pytest.mark.parametrize(("rows", "length"), [(2100, 8), (280, 60_000)])
 @pytest.mark.thorough(but=["2100"])
-def test_requests_wait_for_all_steps_of_an_expiry_on_a_roomy_disk(
+def test_requests_wait_for_all_steps_of_an_expiry_on_a_large_disk(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, rows: int, length: int, then: str
 ) -> None:
     keys, deadline = [b"e%0*d" % (length, number) for number in range(rows)], time.time() + 3600
@@ -143,7 +143,7 @@ def test_requests_wait_for_all_steps_of_an_expiry_on_a_roomy_disk(
         assert not (client.totals(b"e")[0] if then == "count" else client.scan(b"e", bool))
 
 
-def test_followers_that_gather_entries_do_not_run_out_of_room(world: Cluster) -> None:
+def test_followers_that_gather_entries_do_not_run_out_of_space(world: Cluster) -> None:
     def usage(root: Path) -> SimpleNamespace:
         used = sum(file.stat().st_size for file in root.rglob("*") if file.is_file())
         return SimpleNamespace(f_frsize=1, f_blocks=5 * MIB, f_bavail=max(0, 5 * MIB - used))

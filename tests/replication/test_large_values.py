@@ -262,7 +262,7 @@ def test_a_value_that_all_have_lost_costs_only_its_entry(world: Cluster) -> None
 def test_a_damaged_part_of_a_transaction_stops_no_store(
     world: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(client, "MAX_INLINE_OPERATIONS", 200)
+    monkeypatch.setattr("laila.replication.batch.MAX_INLINE_OPERATIONS", 200)
     leader, (other, late) = head(world), followers(world)
     late.crash(power=False)
     write(world, {b"e%d" % number: b"value" for number in range(10)})
@@ -284,7 +284,7 @@ def test_a_full_follower_does_not_fill_the_leader(world: Cluster, monkeypatch: p
     assert files(head(world)) <= 4
     rows = {row["address"]: row for row in world.run_program(admin(world).status)["replicas"]}
     assert rows[full.advertised]["state"] == BEHIND
-    assert "has no room" in rows[full.advertised]["error"]
+    assert "has no space" in rows[full.advertised]["error"]
     full.disk.full = ""
     world.until(lambda: state(full) == OK and world.has_converged(), "it did not catch up")
 

@@ -112,7 +112,7 @@ def test_an_upload_that_is_always_interrupted_does_not_blame_a_silent_majority(w
         StorageError("nothing was stored", reason="ENOSPC", executed="no"),
         Closed("this store was closed"),
         PeerLost("the node is stopping", executed="no"),
-        Busy("other writes still hold the room"),
+        Busy("other writes still hold the space"),
         QuorumLost("nothing was read or written"),
     ],
     ids=lambda error: type(error).__name__,
@@ -152,7 +152,7 @@ def test_a_busy_leader_has_not_run_the_write() -> None:
     view, answer = polls = [LongPoll(MAX_HOLD), LongPoll(MAX_HOLD)]
     numbers = dict.fromkeys(("epoch", "term", "membership_index", "version"), 1)
     view.end({"store": "store", "id": "own", "leader": "own", "members": [], **numbers})
-    answer.end(Busy("other writes still hold the room"))
+    answer.end(Busy("other writes still hold the space"))
     polls.insert(1, LongPoll(MAX_HOLD))
     own = SimpleNamespace(submit=lambda request: polls.pop(0))
     with Policy() as policy, closing(RemoteTransport([OWN], policy, "s" * 32, own)) as transport:

@@ -73,7 +73,7 @@ def test_a_member_that_is_needed_for_the_quorum_gets_a_snapshot(
 
 
 def test_a_full_store_keeps_a_few_entries_for_a_member_that_restarts(world: Cluster) -> None:
-    """It has no room for a snapshot."""
+    """It has no space for a snapshot."""
     write(world, {b"ekey": b"value"})
     world.pass_time(5)
     late = followers(world)[0]

@@ -26,7 +26,7 @@ def put(key: bytes = b"ekey", **fields: Any) -> Put:
 INVALID = {
     "a sequence beyond 63 bits": write(sequence=1 << 63),
     "a revision beyond 63 bits": write(IfNotWritten(b"label", (1 << 64) - 1)),
-    "a revision that leaves no room": protocol.SkipTo(ANY, (1 << 63) - 1),
+    "a revision that leaves no space": protocol.SkipTo(ANY, (1 << 63) - 1),
     "a ttl that is not a number": write(put(ttl=float("nan"))),
     "an infinite deadline": write(put(expires=float("inf"))),
     "another digest": write(put(value=b"other")),
@@ -54,7 +54,7 @@ def test_an_invalid_request_is_refused(name: str) -> None:
 
 
 def test_pieces_cross_a_link_without_a_copy_and_keep_their_places() -> None:
-    pieces = protocol.Pieces([None, b"first", False, b"second"])
+    pieces = protocol.Pieces([protocol.Missing.NOT_HERE, b"first", protocol.Missing.LOST, b"second"])
     fields, buffers = links.to_wire(pieces)
     assert list(map(id, links.pieces_from_wire(fields, buffers))) == list(map(id, pieces))
     with pytest.raises(ValueError, match="one buffer"):

@@ -77,7 +77,7 @@ def test_a_full_store_can_be_emptied(pool: ReplicatedPool, client: Client) -> No
     everything = Batch()
     for key in client.scan(b"e", lambda row: row.key):
         everything.delete(key)
-    with pytest.raises(StorageError, match="a few at a time, since a removal needs room"):
+    with pytest.raises(StorageError, match="a few at a time, since a removal needs space"):
         client.commit(everything, frees_space=True)
     pool.empty()
     assert not pool.count()
@@ -169,7 +169,7 @@ def test_an_open_snapshot_does_not_fill_the_disk(
         batch = next(batches)
         monkeypatch.setattr(housekeeping, "CHECKPOINT_BYTES", 0 if batch < 12 else usual)
         if batch == 12:
-            assert client.request(protocol.GetStatus(ANY))["room"] < 35 << 20
+            assert client.request(protocol.GetStatus(ANY))["free_bytes"] < 35 << 20
 
     with client.transport.exclusive():
         client.request(protocol.OpenSnapshot(ANY, 0))
@@ -177,7 +177,7 @@ def test_an_open_snapshot_does_not_fill_the_disk(
     assert pool.count() == rows > 800
 
 
-def test_a_damaged_table_without_room_for_its_copy_says_what_to_do(
+def test_a_damaged_table_without_space_for_its_copy_says_what_to_do(
     client: Client, pool: ReplicatedPool, replica: Path
 ) -> None:
     fill(client)
@@ -186,6 +186,6 @@ def test_a_damaged_table_without_room_for_its_copy_says_what_to_do(
     with (replica / ".laila" / "table").open("r+b") as file:
         file.seek(4 * 4096 - 100)  # in the index of the keys
         file.write(b"?")
-    advice = "no room for a repaired copy; enlarge the disk"
+    advice = "too full for a repaired copy; enlarge the disk"
     with pytest.raises(QuorumLost, match=advice), ReplicatedPool([replica], timeout=5) as reopened:
         list(reopened.keys())

@@ -195,11 +195,11 @@ def test_a_leader_that_hands_over_leaves_nobody_trailing(world: Cluster) -> None
 
 
 @pytest.mark.usefixtures("rare_ticks")
-def test_the_room_of_a_trailing_member_excludes_what_it_has_yet_to_get(world: Cluster) -> None:
-    reported = member(trailing(world)).exchange.room
-    member(head(world)).exchange.room = 2 * reported
-    with pytest.raises(StorageError, match="no room"):
-        member(head(world)).lead().admission.require_room(reported)
+def test_the_space_of_a_trailing_member_excludes_what_it_has_yet_to_get(world: Cluster) -> None:
+    reported = member(trailing(world)).exchange.free_bytes
+    member(head(world)).exchange.free_bytes = 2 * reported
+    with pytest.raises(StorageError, match="no space"):
+        member(head(world)).lead().admission.require_space(reported)
 
 
 @pytest.mark.usefixtures("rare_ticks")
@@ -209,9 +209,9 @@ def test_a_write_does_not_decode_what_a_full_member_lacks(
     full = member(trailing(world)).raft.id
     answers, _ = member(head(world)).exchange.answers()
     (answer,) = [answer for answer in answers if answer.sender.id == full]
-    answer.sender = replace(answer.sender, room=0)
+    answer.sender = replace(answer.sender, free_bytes=0)
     monkeypatch.setattr("laila.replication.member.admission.footprint_of", lambda _: pytest.fail("decoded"))
-    member(head(world)).lead().admission.require_room(1)
+    member(head(world)).lead().admission.require_space(1)
 
 
 def test_an_early_answer_is_final_and_follows_the_published_file(world: Cluster) -> None:

@@ -39,7 +39,7 @@ class Link(Scheduler):
         """Begin to send values of this size without end."""
 
         def fill() -> None:
-            while not self.is_stopped and window.has_room(len(flights)):
+            while not self.is_stopped and window.has_capacity(len(flights)):
                 flights.append(window.send(int(min(window.piece_size, largest))))
                 self._free_at = max(self._free_at, self.now) + flights[-1].size / self.rate
                 self.longest_wait = max(self.longest_wait, self._free_at - self.now)

@@ -343,7 +343,7 @@ def test_name_an_intact_backup_and_trust_its_signers(site: Site, capsys: pytest.
         trust_writer = "--trust", store.load("plan").signer
     truncated = site.root / "truncated"
     truncated.write_bytes(backup.read_bytes()[:-1])
-    restore = "backup", "restore", "--store", f"{site.root}/new,"
+    restore = "backup", "restore", "--store", f"replicas:{site.root}/new"
     with site.machine("operator", None):
         for words, advice in (
             ([site.file()], "name a file that"),

@@ -24,7 +24,7 @@ class HeavyRequest(NamedTuple):
     arguments: Any
     buffers: Sequence[Buffer] = ()
     fits: bool = False
-    """Whether it is within the limits, so that a node with room for it must serve it."""
+    """Whether it is within the limits, so that a node with capacity for it must serve it."""
 
     def envelope(self, target: str | None) -> bytes:
         return pack_call(self.op, self.pool, self.arguments, None if target is None else ["to", target])

@@ -19,7 +19,7 @@ _MIN_FREE = 4 << 30  # a container has only 64 MiB by default
 
 
 def memory_directory(prefix: str) -> Path:
-    """Create a directory on tmpfs, or among the other temporary files if there is no room. The caller removes it."""
+    """Create a directory on tmpfs, or among the other temporary files if there is no space. The caller removes it."""
     usable = (
         not THOROUGH
         and os.uname().sysname == "Linux"

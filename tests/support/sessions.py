@@ -12,9 +12,9 @@ class FedSession(Session):
         events: list[Event] = []
         view = memoryview(data)
         while view.nbytes:
-            room = self.want()
-            count = min(room.nbytes, view.nbytes)
-            room[:count] = view[:count]
+            capacity = self.want()
+            count = min(capacity.nbytes, view.nbytes)
+            capacity[:count] = view[:count]
             events += self.received(count)
             view = view[count:]
         return events

@@ -17,8 +17,8 @@ from laila.system.secret import new_secret
 def write_files(directory: Path, files: Mapping[str, bytes]) -> list[str]:
     """Write the files that are missing, and return their names.
 
-    Raises BadConfig, before it writes anything, if one exists with other content. The same content is no conflict, so
-    an interrupted call can be repeated.
+    Raises BadConfig, before it writes anything, if one exists with other content. The same content is not a conflict,
+    so an interrupted call can be repeated.
     """
     existing = [name for name in files if os.path.lexists(directory / name)]
     conflicts = [

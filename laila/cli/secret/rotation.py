@@ -245,7 +245,7 @@ class SecretRotation:
     def _survey(self, *, leave_out: bool = False) -> tuple[dict[str, SecretReport], list[str]]:
         """Return the reports of the ready nodes, and why any node or member cannot take part.
 
-        With `leave_out`, those that are down or not ready are no obstacle, as long as each store keeps a majority.
+        With `leave_out`, those that are down or not ready are skipped, as long as each store keeps a majority.
         """
         nodes = [node for node in self.deployment.nodes() if node not in self._down]
         with ThreadPoolExecutor(8) as threads:

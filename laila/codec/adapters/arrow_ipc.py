@@ -87,10 +87,10 @@ def count_items(metadata: bytes, body_bytes: int) -> int:
                 "holds Arrow data whose byte order differs from this machine's: read it on a machine like the "
                 "writer's, and store it as a Parquet file"
             )
-        room = len(metadata)
+        remaining = len(metadata)
         for size in _sizes(header, 1, 2):
-            room -= size
-            require(room >= 0, "its schema uses the same bytes several times")
+            remaining -= size
+            require(remaining >= 0, "its schema uses the same bytes several times")
         return 0
     require(kind in (_DICTIONARY, _BATCH), "a message is not part of a table")
     if kind == _DICTIONARY:

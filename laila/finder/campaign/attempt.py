@@ -85,7 +85,7 @@ class Attempt:
 
     @property
     def error(self) -> str:
-        """Why the trial has no verdict. A sometimes-condition is no reason, because another trial may meet it."""
+        """Why the trial has no verdict. A sometimes-condition does not count: another trial may meet it."""
         return next(iter([*self._step_errors, *map(str, self._undecided)]), "")
 
     @property

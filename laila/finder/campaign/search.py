@@ -262,7 +262,7 @@ class Campaign:
 
     @contextmanager
     def _unless_obsolete(self, candidate: Candidate) -> Iterator[None]:
-        """Drop a fault that has become invalid, because a service has turned out to be a one-shot and is no node."""
+        """Drop a fault that has become invalid, because a service has turned out to be a one-shot, not a node."""
         try:
             yield
         except BadConfig:

@@ -144,7 +144,7 @@ class MongoDbRows(Database):
     def _read_changed(self, only: Collection[str]) -> dict[Table, _CollectionSnapshot]:
         versions = self._versions(only)
         fresh = {}
-        room = MAX_BYTES - sum(copy.size for copy in self._copies.values())
+        capacity = MAX_BYTES - sum(copy.size for copy in self._copies.values())
         for table in {**self._copies, **versions}:
             known = self._copies.get(table, _CollectionSnapshot())
             version = versions.get(table)
@@ -154,9 +154,9 @@ class MongoDbRows(Database):
                 self._gaps.add(f"{table.name} was dropped")  # an undo does not bring its indexes back
                 self._uncopied.discard(table)
                 fresh[table] = _CollectionSnapshot()
-            elif copy := self._read(table, version, room + known.size):
+            elif copy := self._read(table, version, capacity + known.size):
                 fresh[table] = copy
-                room -= copy.size - known.size
+                capacity -= copy.size - known.size
             else:
                 self._uncopied.add(table)
                 self._copies[table] = _CollectionSnapshot(version=version)
@@ -164,7 +164,7 @@ class MongoDbRows(Database):
                     self._gaps.add(f"{table.name} has changed, but the lab keeps no copy of it")
         return fresh
 
-    def _read(self, table: Table, version: object, room: int) -> _CollectionSnapshot | None:
+    def _read(self, table: Table, version: object, capacity: int) -> _CollectionSnapshot | None:
         """Copy a collection; None if it is too large, or holds the buckets of a time series."""
         if table in self._uncopied or table.name.startswith("system."):
             return None
@@ -180,7 +180,7 @@ class MongoDbRows(Database):
                 copy.documents[keys.get(document) or _key(document)] = document
                 copy.size += len(document)
                 checksum.update(document)
-                if copy.size > room or len(copy.documents) > MAX_ROWS:
+                if copy.size > capacity or len(copy.documents) > MAX_ROWS:
                     return None
         # This is the `dbHash` of what was read. The earlier one is wrong if a write came in between.
         copy.version = version if self._oplog else checksum.hexdigest()

@@ -32,7 +32,7 @@ _LOCK_WAIT = re.compile("User lock|Waiting for .* lock")
 
 
 class _Log:
-    """Returns each committed entry once. Ids are no position in the log, because commits come in any order."""
+    """Returns each committed entry once. Ids are not positions in the log, because commits come in any order."""
 
     def __init__(self, session: MySqlSession) -> None:
         self._session = session
@@ -254,7 +254,7 @@ class MySqlRows(Database):
         self._unwatched = (
             triggers.install(self._session, catalog, places, self._unwatched) if places else set()
         )
-        for place in places:  # the lab's own DDL is no reason to read the catalog again
+        for place in places:  # the lab's own DDL is not a reason to read the catalog again
             for name, count in triggers.statement_counts(catalog, place).items():
                 self._counters[name] += count
         if not self._watching:
@@ -278,7 +278,7 @@ class MySqlRows(Database):
                 [(count, size)] = self._session.rows(
                     f"SELECT COUNT(*), SUM(LENGTH(dump)) FROM ({rows}) dumps"
                 )
-                if count <= MAX_ROWS and (size or 0) <= self._cascades.room:
+                if count <= MAX_ROWS and (size or 0) <= self._cascades.capacity:
                     texts = [text for (text,) in self._session.rows(rows)] if count else []
                     if not any(UNREADABLE in text for text in texts):
                         self._cascades.load(layout, [layout.image(text) for text in texts])

@@ -69,7 +69,7 @@ class Cascades:
         self._by_child: dict[Place, list[ForeignKey]] = {}
 
     @property
-    def room(self) -> int:
+    def capacity(self) -> int:
         """The bytes that further copies may take."""
         return MAX_BYTES - sum(copy.size for copy in self._copies.values())
 

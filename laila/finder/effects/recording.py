@@ -87,7 +87,7 @@ class Recording:
         watched: The databases whose changes are all in `changes`.
         gaps: The nodes to which a call may have gone unseen, each with the reason.
         row_gaps: The databases whose changes are missing or incomplete, each with the reason.
-        silenced: The nodes that a fault has kept from answering. A refused connection is no call.
+        silenced: The nodes that a fault has kept from answering. A refused connection is not a call.
         terminations: The nodes that have got SIGTERM.
     """
 

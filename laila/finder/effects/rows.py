@@ -243,12 +243,12 @@ def _flattened(row: Mapping[str, Any]) -> dict[str, Any]:
 
     def visit(path: str, value: Any, depth: int) -> None:
         value = _decoded(value)
-        has_room = depth < _MAX_DEPTH and len(columns) < _MAX_COLUMNS
-        if isinstance(value, Mapping) and has_room:
+        has_capacity = depth < _MAX_DEPTH and len(columns) < _MAX_COLUMNS
+        if isinstance(value, Mapping) and has_capacity:
             for name, inner in value.items():
                 is_readable = is_field_name(str(name)) and not _SECRET.search(path)
                 visit(f"{path}.{name if is_readable else _placeholder(str(name))}", inner, depth + 1)
-        elif isinstance(value, list | tuple) and has_room:
+        elif isinstance(value, list | tuple) and has_capacity:
             columns[f"len({path})"].append(len(value))
             for inner in value:
                 visit(path, inner, depth + 1)

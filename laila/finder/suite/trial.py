@@ -28,7 +28,7 @@ from laila.lab.faults.base import FaultHadNoEffect, Unrecovered
 from laila.lab.faults.requests.base import RequestFault
 from laila.lab.faults.requests.kinds import KillOnReply, KillOnRequest
 from laila.lab.faults.schedule import FaultSpec
-from laila.lab.faults.turns import ScheduledFault, run_turn
+from laila.lab.faults.turn_runner import ScheduledFault, run_turn
 from laila.lab.remote.calls import Outcome, Protocol, Termination
 from laila.lab.report.result import Summary
 from laila.lab.run import trial_steps

@@ -164,11 +164,11 @@ class Deployment(Capability):
         """Repeat what the deployment runs before it starts these nodes, which are down. Raises LabError."""
 
     @abc.abstractmethod
-    def make_room(self, name: str, *, has_started: bool) -> NodeLimits:
+    def raise_limits(self, name: str, *, has_started: bool) -> NodeLimits:
         """Raise the limits of a node's container for the lab's clients, and return the deployment's own.
 
-        Until the node `has_started`, only limits that leave no room for one client are raised, and only once the node
-        has run within them. Calls may be repeated. If the limits cannot be changed, they stay as they are.
+        Until the node `has_started`, only limits that leave no capacity for one client are raised, and only once the
+        node has run within them. Calls may be repeated. If the limits cannot be changed, they stay as they are.
         """
 
     def hints(self, name: str) -> list[str]:

@@ -139,7 +139,7 @@ class DiskFull(NodeFault, kind="disk-full"):
         )
 
     def _reinject(self, name: str) -> bool:
-        """Fill the disk again if it has room: a tmpfs is new after a restart, and a node may clean up on startup."""
+        """Fill the disk again if it has space: a tmpfs is new after a restart, and a node may clean up on startup."""
         if name not in self._ballast or self._directory.write(name):
             return False
         self._fill(name)

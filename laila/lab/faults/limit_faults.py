@@ -293,9 +293,9 @@ class NoFiles(NodeFault, kind="nofile"):
     def _inject_into(self, name: str) -> None:
         """Lower the limits until no descriptor below them is free, even as files are being closed and opened."""
         for _ in range(5):
-            if not (with_room := [files for files in open_files(self.driver, name) if files.free > 0]):
+            if not (with_capacity := [files for files in open_files(self.driver, name) if files.free > 0]):
                 return
-            _limit_files(self.driver, name, [(files, files.lowest) for files in with_room])
+            _limit_files(self.driver, name, [(files, files.lowest) for files in with_capacity])
 
     def _reinject(self, name: str) -> bool:
         self._processes.ports.pop(name, None)  # the node may have another address now

@@ -31,7 +31,7 @@ class KeptRequest:
 
 
 class KeptRequests:
-    """Requests by the numbers of their calls. Without room, the oldest reads go first, and then the oldest writes.
+    """Requests by the numbers of their calls. Without capacity, the oldest reads go first, and then the oldest writes.
 
     Attributes:
         sources: The clients whose requests are being kept.

@@ -147,7 +147,7 @@ class CallLog:
     With `everything` no call is left out. The lab then has to fetch them as they come.
 
     Attributes:
-        is_complete: Whether no call was left out for lack of room.
+        is_complete: Whether no call was left out for lack of capacity.
     """
 
     def __init__(self, everything: bool = False) -> None:

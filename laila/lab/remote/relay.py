@@ -191,7 +191,7 @@ class End(asyncio.Protocol):
         self.pump()
 
     def pump(self) -> None:
-        """Send the data that is due. Then read more if there is room."""
+        """Send the data that is due. Then read more if there is capacity."""
         if self.transport is None or self.connection.closed:
             return
         if self.other.transport is None:  # it is not connected yet
@@ -206,11 +206,11 @@ class End(asyncio.Protocol):
             pass
         if self.eof_sent and self.other.eof_sent:
             self.connection.close()
-        room = not self._queue or (
+        has_capacity = not self._queue or (
             self.queued < MAX_BUFFERED
             and (self.on_hold or self.direction.delay > 0 or self.direction.jitter > 0)
         )
-        if room and not held and not self.has_ended and not self.other.transport.is_closing():
+        if has_capacity and not held and not self.has_ended and not self.other.transport.is_closing():
             self.transport.resume_reading()
         else:
             self.transport.pause_reading()

@@ -17,7 +17,7 @@ from laila.lab.faults import fault_class, fault_journal, validate_spec
 from laila.lab.faults.base import FaultContext, FaultRecord
 from laila.lab.faults.roles import IN_ROLE_QUERY
 from laila.lab.faults.schedule import FaultSpec, Schedule, schedule
-from laila.lab.faults.turns import ScheduledFault, run_turn
+from laila.lab.faults.turn_runner import ScheduledFault, run_turn
 from laila.lab.history.record import History
 from laila.lab.report.run_folder import HISTORY
 

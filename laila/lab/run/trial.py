@@ -24,7 +24,7 @@ from laila.lab.checkers.verdict import Judgement
 from laila.lab.drivers.client_connection import MARGIN
 from laila.lab.faults.base import FaultContext, FaultHadNoEffect, FaultRecord, NotServed, Unrecovered
 from laila.lab.faults.schedule import FaultSpec, Schedule
-from laila.lab.faults.turns import ScheduledFault, run_turn
+from laila.lab.faults.turn_runner import ScheduledFault, run_turn
 from laila.lab.history.client_errors import ErrorCounts, in_code
 from laila.lab.history.record import History
 from laila.lab.report import idle_links

@@ -244,7 +244,7 @@ class NodeSpec:
     label: str = ""
     """For an extra node, a few words that describe it in the report."""
     application: bool = False
-    """Whether the node uses the system, and is no part of it. The system neither configures nor judges such a node."""
+    """Whether the node only uses the system, which then neither configures nor judges it."""
 
     def __post_init__(self) -> None:
         check_name("node", self.name)

@@ -252,7 +252,7 @@ class ProbeRunner:
         return {"answered": True}
 
     def look(self, file: str) -> Answer:
-        """Return the version that a `plain` open finds, and the one that `laila` finds after it. None is no file."""
+        """Return the version that a `plain` open finds, and the one that `laila` finds after it. None means no file."""
         answer: Answer = {}
         for reader, read in (("plain", self.files.read_plainly), ("laila", self.files.read)):
             try:

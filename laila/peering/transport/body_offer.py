@@ -16,7 +16,7 @@ from laila.errors import (
     StorageError,
 )
 from laila.peering.limits import Limits
-from laila.peering.transport.memory_budget import Claim
+from laila.peering.transport.memory_budget import MemoryClaim
 from laila.peering.transport.multiplexer import LinkState, Multiplexer, give_back, track_progress, unwrapped
 from laila.peering.transport.spooling import WINDOW, BodyWriter
 from laila.peering.wire import frames as wire
@@ -128,7 +128,7 @@ class BodyOffer:
         op, name, route, _ = request
         return op is INVOKE and route is None and link.server.is_inline(name)
 
-    def _accept(self, claim: Claim) -> bool:
+    def _accept(self, claim: MemoryClaim) -> bool:
         """Grant credit for a body, and return whether the link has taken its memory."""
         link = self._link
         with link.lock:
@@ -188,7 +188,7 @@ class BodyOffer:
         body: wire.IncomingBody,
         spool: Spool,
         in_memory: Callable[[], None],
-        claim: Claim,
+        claim: MemoryClaim,
     ) -> bool:
         """Have a file created for a body, and grant its first credit. Without one, it may still fit `in_memory`."""
         link = self._link

@@ -54,7 +54,7 @@ class Handshakes:
         else:
             self._excess_failures = max(self._excess_failures - 1, 0)
 
-    def make_room(self) -> bool:
+    def free_a_slot(self) -> bool:
         """Return whether another connection may be accepted. An idle one may be closed for it."""
         links = list(self._links)
         if len(links) < self._limit:

@@ -161,7 +161,7 @@ class Link(Multiplexer):
     def refuse(self, error: LailaError, reason: str = "") -> None:
         """Send a goodbye with the reason and close the link.
 
-        Used when the peer violates the protocol, is no longer allowed, or finds no room.
+        Used when the peer violates the protocol, is no longer allowed, or finds no capacity.
         """
         with self.lock:
             if self.state is not LinkState.CLOSED and self.established:

@@ -22,7 +22,7 @@ _ALL = "all"
 
 
 @dataclass(slots=True, eq=False)
-class Claim:
+class MemoryClaim:
     """The memory of one call. `shares` has the size of each share that it counts in, from the smallest."""
 
     budget: MemoryBudget
@@ -37,8 +37,8 @@ class Claim:
 
 @dataclass(frozen=True, slots=True)
 class _Waiter:
-    claim: Claim
-    use: Callable[[Claim], bool]
+    claim: MemoryClaim
+    use: Callable[[MemoryClaim], bool]
     wanted: Callable[[], bool]
 
 
@@ -50,7 +50,7 @@ class MemoryBudget:
         self._largest = size - size // 4
         self._lock = new_mutex()
         self._numbers = itertools.count()
-        self._granted: set[Claim] = set()
+        self._granted: set[MemoryClaim] = set()
         self._used: dict[_Share, int] = {}
         self._waiting: dict[Hashable, deque[_Waiter]] = {}
         """The claims that wait. Similar ones queue together, so that only the first of them has to be examined."""
@@ -64,12 +64,12 @@ class MemoryBudget:
         size: int,
         link: Hashable,
         pool: Hashable | None,
-        use: Callable[[Claim], bool],
+        use: Callable[[MemoryClaim], bool],
         wanted: Callable[[], bool],
         *,
         is_file: bool = False,
     ) -> None:
-        """Call `use` as soon as there is room; it returns whether it took the memory. `pool` is None if unknown.
+        """Call `use` as soon as there is capacity; it returns whether it took the memory. `pool` is None if unknown.
 
         The claim is dropped once `wanted`, which must take no lock, returns False.
         """
@@ -85,11 +85,11 @@ class MemoryBudget:
             queue.append(_Waiter(claim, use, wanted))
         self.serve()
 
-    def take(self, size: int, link: Hashable, pool: Hashable | None) -> Claim | None:
+    def take(self, size: int, link: Hashable, pool: Hashable | None) -> MemoryClaim | None:
         """Return a granted claim, or None if it would have to wait."""
         claim = self._claim(size, link, pool)
         with self._lock:
-            blocked: dict[_Share, Claim] = {}
+            blocked: dict[_Share, MemoryClaim] = {}
             for _, waiter in self._heads():
                 self._admits(waiter.claim, blocked)
             if not self._admits(claim, blocked):
@@ -97,8 +97,8 @@ class MemoryBudget:
             self._grant(claim)
         return claim
 
-    def resize(self, claim: Claim, size: int) -> bool:
-        """Change the size of a granted claim, and return whether there was room for that."""
+    def resize(self, claim: MemoryClaim, size: int) -> bool:
+        """Change the size of a granted claim, and return whether there was capacity for that."""
         with self._lock:
             resized = self._resize(claim, min(size, self._largest))
         self.serve()
@@ -111,16 +111,16 @@ class MemoryBudget:
                 with self._lock:
                     self._resize(waiter.claim, 0)
 
-    def _claim(self, size: int, link: Hashable, pool: Hashable | None) -> Claim:
+    def _claim(self, size: int, link: Hashable, pool: Hashable | None) -> MemoryClaim:
         most = self.size - self.size // 8
         shares: dict[_Share, int] = {("link", link): most, _ALL: self.size}
         if pool is not None:
             shares = {("both", link, pool): self._largest, ("pool", pool): most, **shares}
-        return Claim(self, next(self._numbers), min(size, self._largest), shares)
+        return MemoryClaim(self, next(self._numbers), min(size, self._largest), shares)
 
     def _grant_next(self) -> _Waiter | None:
         with self._lock:
-            blocked: dict[_Share, Claim] = {}
+            blocked: dict[_Share, MemoryClaim] = {}
             for key, waiter in self._heads():
                 if self._admits(waiter.claim, blocked):
                     self._waiting[key].popleft()
@@ -140,10 +140,10 @@ class MemoryBudget:
                 del self._waiting[key]
         return sorted(heads, key=lambda head: head[1].claim.number)
 
-    def _admits(self, claim: Claim, blocked: dict[_Share, Claim]) -> bool:
+    def _admits(self, claim: MemoryClaim, blocked: dict[_Share, MemoryClaim]) -> bool:
         """Return whether a claim may be granted. `blocked` collects the oldest waiting claim of each share.
 
-        A claim that waits for a small share keeps no room free in the larger ones, because its pool may be stuck.
+        A claim that waits for a small share keeps no capacity free in the larger ones, because its pool may be stuck.
         """
         for share, limit in claim.shares.items():
             oldest = blocked.setdefault(share, claim)
@@ -153,14 +153,14 @@ class MemoryBudget:
                 return False
         return True
 
-    def _overtaking(self, waiting: Claim, share: _Share) -> int:
+    def _overtaking(self, waiting: MemoryClaim, share: _Share) -> int:
         return sum(one.size for one in self._granted if one.number > waiting.number and share in one.shares)
 
-    def _grant(self, claim: Claim) -> None:
+    def _grant(self, claim: MemoryClaim) -> None:
         self._granted.add(claim)
         self._count(claim, claim.size)
 
-    def _resize(self, claim: Claim, size: int) -> bool:
+    def _resize(self, claim: MemoryClaim, size: int) -> bool:
         growth = size - claim.size
         if any(self._used.get(share, 0) + growth > limit for share, limit in claim.shares.items()):
             return False
@@ -170,7 +170,7 @@ class MemoryBudget:
             self._granted.discard(claim)
         return True
 
-    def _count(self, claim: Claim, growth: int) -> None:
+    def _count(self, claim: MemoryClaim, growth: int) -> None:
         for share in claim.shares:
             self._used[share] = self._used.get(share, 0) + growth
             if not self._used[share]:

@@ -1,8 +1,17 @@
 """Moves large bodies between a link and files, with a few blocks in memory.
 
-The thread that reads a link never touches the disk: the spool's thread writes the blocks that have arrived, and reads
-those that are sent next. A sender gets credit for one more block whenever one is written. So a slow or hung disk
-delays only these bodies, and the link carries all other messages meanwhile.
+Suppose that a client sends a value of 1 GB to a node with 256 MB of memory:
+
+1. The client offers the body. The node creates a file for it, and grants credit for the first `WINDOW` of four blocks.
+2. The link's thread reads a block from the socket, and hands it to the `BodyWriter`, which queues it for the spool's
+   thread.
+3. When that thread has written a block, the client gets credit for one more. So at most four blocks are in memory, and
+   the disk sets the pace.
+4. The pool gets the value as an extent of that file. For a later read, a `BodyReader` does the reverse: the spool's
+   thread reads a few blocks ahead of those that the link is sending.
+
+The rule is that the thread that reads a link never touches the disk. A slow or hung disk then delays only these bodies,
+and the link carries all other messages meanwhile.
 """
 
 from __future__ import annotations
@@ -15,7 +24,7 @@ from typing import TYPE_CHECKING, cast
 from laila.codec import Buffer
 from laila.errors import StorageError
 from laila.peering.transport.channel import Channel
-from laila.peering.transport.memory_budget import Claim, MemoryBudget
+from laila.peering.transport.memory_budget import MemoryBudget, MemoryClaim
 from laila.peering.wire.frames import FrameKind, IncomingBody, OutgoingBody
 from laila.peering.wire.messages import size_of_only_head
 from laila.pools.record_format import buffer_positions
@@ -118,7 +127,7 @@ class BodyReader:
         self._spool = self._files[0].spool
         self._budget = budget
         self._failed = failed
-        self._claim: Claim | None = None
+        self._claim: MemoryClaim | None = None
         self._is_busy = False
         self._reading_since: float | None = None
 
@@ -153,7 +162,7 @@ class BodyReader:
     def _is_open(self) -> bool:
         return self._body is not None
 
-    def _start(self, claim: Claim) -> bool:
+    def _start(self, claim: MemoryClaim) -> bool:
         with self._link.lock:
             if self._body is None:
                 return False

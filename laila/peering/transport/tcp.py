@@ -157,7 +157,7 @@ class Listener:
 
 
 class ServerSocket:
-    """A listening port. It passes connections to `accepted` while `has_room` allows it; others wait in the
+    """A listening port. It passes connections to `accepted` while `has_capacity` allows it; others wait in the
     system's queue.
     """
 
@@ -169,7 +169,7 @@ class ServerSocket:
         identity: Identity,
         reactor: Reactor,
         accepted: Callable[[socket.socket, str, ServerSocket], None],
-        has_room: Callable[[], bool],
+        has_capacity: Callable[[], bool],
     ) -> None:
         if role_of(protocol.secret) is not Role.NODE:
             raise BadConfig("a credential can only dial; to listen, give the cluster's secret")
@@ -178,7 +178,7 @@ class ServerSocket:
         self.context()  # a wrong secret or clock must fail here, not at the first connection
         self._reactor = reactor
         self._accepted = accepted
-        self._has_room = has_room
+        self._has_capacity = has_capacity
         self._socket = bind(protocol.host, protocol.port)
         protocol.port = self._socket.getsockname()[1]
         self._fd = self._socket.fileno()
@@ -191,7 +191,7 @@ class ServerSocket:
         for _ in range(_ACCEPTS_PER_EVENT):
             if not self._queue.poll(0):  # no connection must be closed to make room for nobody
                 return
-            if not self._has_room():
+            if not self._has_capacity():
                 self._pause(_BACKPRESSURE_PAUSE)
                 return
             try:

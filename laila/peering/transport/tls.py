@@ -271,29 +271,29 @@ class TlsStream:
             return events
         self._inbound.write(ciphertext)
         while True:
-            room = session.want()
+            target = session.want()
             try:
-                count: int = tls.read(len(room), room)  # given a buffer it counts
+                count: int = tls.read(len(target), target)  # given a buffer it counts
             except ssl.SSLWantReadError:
                 return events + session.received(0)
             if not count:
                 raise ssl.SSLEOFError("closed")
             if count >= _RECORD:
-                count = self._fill(room, count)
+                count = self._fill(target, count)
             events += session.received(count)
-            # OpenSSL keeps back a part of a record only when the room was too small for it.
-            if not self._inbound.pending and (count < len(room) or not tls.pending()):
+            # OpenSSL keeps back a part of a record only when the target was too small for it.
+            if not self._inbound.pending and (count < len(target) or not tls.pending()):
                 return events
 
-    def _fill(self, room: memoryview, count: int) -> int:
-        """Decrypt more records after the `count` bytes in `room`, and return the new count.
+    def _fill(self, target: memoryview, count: int) -> int:
+        """Decrypt more records after the `count` bytes in `target`, and return the new count.
 
         A record holds at most 16 KiB, and handling each one separately took a tenth of the receiver's user-mode time.
         """
         read = self._records.read
-        size = len(room)
+        size = len(target)
         try:
-            while count < size and (more := read(size - count, room[count:])):
+            while count < size and (more := read(size - count, target[count:])):
                 count += more
         except ssl.SSLWantReadError:
             pass

@@ -6,8 +6,8 @@ implementation serves threads and coroutines, and a user's function always runs 
 Conditions and waits are calls of a built-in service, not operations of the link. So a relay passes them on without
 knowing them.
 
-An entry has a version only with `versioned=True`. Most pools must hash the record for it, and batches have no room for
-it. Otherwise `entry.version` raises, because a None could turn a conditional write into a plain one.
+An entry has a version only with `versioned=True`. Most pools must hash the record for it, and batches have no field
+for it. Otherwise `entry.version` raises, because a None could turn a conditional write into a plain one.
 """
 
 from __future__ import annotations

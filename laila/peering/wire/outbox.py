@@ -1,9 +1,17 @@
 """The sending half of a session: calls become frames, which wait here until the transport takes them.
 
-Small frames are always sent first. Large bodies follow in chunks, in turn, and only after the receiver granted credit,
-which it does when it has the memory. A receiver that writes a body to its disk grants the credit in parts.
+Suppose that a program calls `memorize` with an array of 100 MB, and then `remember` for three small entries:
 
-Small requests of one kind that wait together become one frame, a batch. The open batch takes further requests until
+    queued                         sent
+    the array                      an offer with its size; the body waits in `waiting`
+    three small requests           one batch frame, which does not wait for the array
+    (the receiver grants credit)   the array in chunks; a small frame that is queued meanwhile goes before the next one
+
+The rule is that small frames always go first, so a heartbeat never waits behind a large value. Large bodies take turns
+chunk by chunk, and only as far as the receiver has granted credit. It does that when it has the memory, or in parts if
+it writes the body to its disk.
+
+Small requests of one kind that wait together become one frame, a *batch*. The open batch takes further requests until
 another frame is queued, or until the transport takes the output.
 """
 

@@ -4,7 +4,7 @@ To receive, read into `want()` and call `received(n)`, which returns events; to 
 Requests are multiplexed in both directions, each direction with its own request ids. `Outbox` is the half that sends.
 When the other side violates the protocol, ProtocolError is raised here, and a GOODBYE tells it the reason.
 
-A message over 32 KiB is announced first. The receiver grants it when its budget has room, and allocates the final
+A message over 32 KiB is announced first. The receiver grants it when its budget has capacity, and allocates the final
 buffers. So an array is copied once on each side, and a peer cannot make a node allocate without bound.
 
 The receiver reports progress; the sender cannot see it. A tunnel takes megabytes at once, and a ping waits behind them.

@@ -188,7 +188,7 @@ class MemoryBackend(Backend, Searchable, Versioned):
         return {key: record for key, record in batch.items() if key not in self._records}
 
     def _place(self, batch: Mapping[str, Encoded]) -> None:
-        """Store the records if there is room. Their fields are read by index, which is faster than by name."""
+        """Store the records if there is capacity. Their fields are read by index, which is faster than by name."""
         records = self._records
         grown = 0
         has_buffers = False
@@ -208,7 +208,7 @@ class MemoryBackend(Backend, Searchable, Versioned):
                 if not has_same_name(old[0], record[0]):
                     renamed.append(key)
         if self.closed or self.max_entries is not None or self.max_bytes is not None:
-            self._check_room(len(added), grown)
+            self._check_capacity(len(added), grown)
         if has_buffers:
             batch = {key: readonly(record) for key, record in batch.items()}
         if self._versions:
@@ -243,7 +243,7 @@ class MemoryBackend(Backend, Searchable, Versioned):
         else:
             self._names.remove(key, record)
 
-    def _check_room(self, entries: int, grown: int) -> None:
+    def _check_capacity(self, entries: int, grown: int) -> None:
         """Raise if `entries` more records, or `grown` more bytes, exceed a limit."""
         require_open(self)
         count = len(self._records) + entries

@@ -435,7 +435,7 @@ class S3Backend(Backend, BatchRemoving, DatedListing, Searchable, Served, Shared
             with self._translate_errors("list"):
                 page = self._client().list_objects_v2(
                     Bucket=self.bucket,
-                    Prefix=os.path.commonprefix([wanted[0], wanted[-1]]),  # noqa: RUF071  # they are no paths
+                    Prefix=os.path.commonprefix([wanted[0], wanted[-1]]),  # noqa: RUF071  # they are not paths
                     StartAfter=wanted[0][:-1],
                     MaxKeys=min(_PAGE, _NAMES_PER_REQUEST * len(wanted)),
                 )

@@ -148,7 +148,7 @@ class SqliteBackend(Backend, BatchRemoving, Searchable, Shared, TagListing):
         except StorageError as error:
             if not is_full(error):
                 raise
-        # The log may still have room for one at a time.
+        # The log may still have space for one at a time.
         return remove_unchanged(self, records, in_batch=False)
 
     def remove(self, keys: Sequence[str]) -> int:
@@ -158,7 +158,7 @@ class SqliteBackend(Backend, BatchRemoving, Searchable, Shared, TagListing):
         except StorageError as error:
             if not is_full(error) or len(keys) < 2:
                 raise
-        # The log has no room for all of them at once, but each part makes room for the next.
+        # The log has no space for all of them at once, but each part frees space for the next.
         removed = self.remove(keys[: len(keys) // 2])
         with after_change(self):
             return removed + self.remove(keys[len(keys) // 2 :])

@@ -6,9 +6,9 @@ IMMEDIATE. A connection serves one operation at a time and goes back to a stack.
 operations that ran at once, and a thread that ends leaves none open. After any error but a full disk, a connection is
 closed, not reused.
 
-Even a deletion adds to the log, and the log can be emptied only if the file has room to grow by the new pages in it. So
-a write commits only once a reserve covers that growth and a margin. On a full disk the log is emptied, and free pages
-are given back. Only a deletion may use the margin, since another program could take it at once.
+Even a deletion adds to the log, and the log can be emptied only if the file has space to grow by the new pages in it.
+So a write commits only once a reserve covers that growth and a margin. On a full disk the log is emptied, and free
+pages are given back. Only a deletion may use the margin, since another program could take it at once.
 
 Rules
 - Code in this process may open and close the file through SQLite only: otherwise POSIX would drop its locks. `stat` is
@@ -198,11 +198,11 @@ class Database:
                 executed="no",
             )
         try:
-            return self._transact_with_room(operation, frees_space)
+            return self._transact_with_space(operation, frees_space)
         finally:
             writing.release()
 
-    def _transact_with_room(
+    def _transact_with_space(
         self, operation: Callable[[sqlite3.Connection], Result], frees_space: bool
     ) -> Result:
         was_full = False
@@ -211,11 +211,11 @@ class Database:
         except StorageError as error:
             if not (was_full := is_full(error)):
                 raise
-            self._make_room(frees_space)
+            self._free_up_space(frees_space)
             return self._transact(operation, frees_space)
         finally:
             if was_full or (frees_space and self._free_bytes() < _LOW_SPACE):
-                self._make_room(frees_space)
+                self._free_up_space(frees_space)
                 self._reserve.refill(self._margin())
 
     def _transact(self, operation: Callable[[sqlite3.Connection], Result], frees_space: bool) -> Result:
@@ -252,7 +252,7 @@ class Database:
         except OSError:
             return MARGIN
 
-    def _make_room(self, with_margin: bool) -> None:
+    def _free_up_space(self, with_margin: bool) -> None:
         """Give the disk the space of the reserve, of the log and of free pages, as far as that is possible."""
         with contextlib.suppress(OSError):
             self._reserve.resize(0 if with_margin else min(self._margin(), self._reserve.size()))

@@ -36,8 +36,8 @@ from laila.system.files.reserve import is_full
 _OPEN = 128  # files that are open at once
 _NEW = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
 _EXISTING = os.O_WRONLY | os.O_NOFOLLOW | os.O_CLOEXEC
-_LARGE = 1 << 20  # bytes of a record for which room is reserved
-_WRITERS = 64  # room is short if it does not suffice for this many such writes
+_LARGE = 1 << 20  # bytes of a record for which space is reserved
+_WRITERS = 64  # space is short if it does not suffice for this many such writes
 _TURN_TIMEOUT = 5.0  # seconds; a paused writer must not stop the others
 _ABANDONED = 3600.0  # seconds; where locks do not work, unfinished files this old belong to a dead writer
 
@@ -70,7 +70,7 @@ def write_records(
 
 
 def _reserve(records: Mapping[str, tuple[bytes, Encoded]]) -> Collection[str]:
-    """If room is short, create the large files with their full size, and return their paths. Raises OSError.
+    """If space is short, create the large files with their full size, and return their paths. Raises OSError.
 
     Writers do so in turns. If each filled the disk with a part of its value, all would fail.
     """
@@ -103,7 +103,7 @@ def _allocate(path: str, size: int) -> None:
         try:
             os.posix_fallocate(descriptor, 0, size)
         except OSError as error:
-            if is_full(error):  # otherwise this file system cannot reserve room
+            if is_full(error):  # otherwise this file system cannot reserve space
                 raise
 
 

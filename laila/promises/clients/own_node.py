@@ -25,7 +25,7 @@ def inherit_settings() -> None:
     (process, *_) = wait_until(
         node_processes,
         START_TIMEOUT,
-        what="`laila node` to run here; if this is no laila node, give it `application = true` in [[nodes]]",
+        what="`laila node` to run here; if this is not a laila node, give it `application = true` in [[nodes]]",
     )
     variables = (item.partition("=") for item in _strings(process / "environ"))
     os.environ.update({name: value for name, _, value in variables if name.startswith("LAILA_")})

@@ -12,7 +12,7 @@ from collections.abc import Collection
 from laila.lab.faults.base import FaultContext
 from laila.lab.faults.clock_faults import ClockSkew
 from laila.lab.faults.schedule import FaultSpec
-from laila.lab.faults.turns import run_turn
+from laila.lab.faults.turn_runner import run_turn
 from laila.lab.run.steps import SkipStep
 from laila.promises.session import LailaSession
 from laila.system.concurrency import wait_until

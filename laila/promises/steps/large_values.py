@@ -30,7 +30,7 @@ MIN_STATE_MIB = 256
 """The size of the disks that the nodes need for this step."""
 _SIZE = 12_000_000
 _TOLERANCE = _SIZE // 4
-"""The bytes by which a member's room may differ from the wanted one."""
+"""The bytes by which a member's free space may differ from the wanted one."""
 _WRITERS = 4
 _FITTING = 2
 _ALLOCATE = """
@@ -49,11 +49,11 @@ def large_values_meet_bad_disks(session: LailaSession) -> str:
     can_hang = not unsupported_reason(session.driver, DiskThrottling)
     wrong = _write_past_hung_disk(session, replicas.leader(session), keys[0]) if can_hang else []
     full = replicas.leader(session)
-    with _rooms(session, dict.fromkeys(session.names, 1.5) | {full: 0.25}):
+    with _filled_disks(session, dict.fromkeys(session.names, 1.5) | {full: 0.25}):
         _, with_full_leader = _write_at_once(
             session, keys[1:2], 1, f"all disks but that of {full}, the leader"
         )
-    with _rooms(session, dict.fromkeys(session.names, _FITTING + 0.7)):
+    with _filled_disks(session, dict.fromkeys(session.names, _FITTING + 0.7)):
         stored, at_once = _write_at_once(session, keys[2:], _FITTING, "each disk")
     session.fail_on(wrong + with_full_leader + at_once, "large writes went wrong on bad disks")
     for key in keys:
@@ -99,49 +99,53 @@ def _write_at_once(session: LailaSession, keys: list[str], fitting: int, where: 
     stored = sum(is_stored for is_stored, _ in outcomes)
     wrong = [problem for _, problem in outcomes if problem]
     if stored < fitting:
-        wrong.insert(0, f"{stored} of {len(keys)} values were stored, with room for {fitting} on {where}")
+        wrong.insert(0, f"{stored} of {len(keys)} values were stored, with space for {fitting} on {where}")
     return stored, wrong
 
 
 @contextmanager
-def _rooms(session: LailaSession, values: Mapping[str, float]) -> Iterator[None]:
-    """Fill the disk of each node until it has room for this many values. Afterwards all members must recover."""
+def _filled_disks(session: LailaSession, values: Mapping[str, float]) -> Iterator[None]:
+    """Fill the disk of each node until it has space for this many values. Afterwards all members must recover."""
 
     def have_noticed_ballast() -> bool:
-        for node, room in rooms.items():
-            _fill(session, node, room)  # again and again, because a member may still be removing files
-        return all(abs(_room_of(session, node) - room) < _TOLERANCE for node, room in rooms.items())
+        for node, target in targets.items():
+            _fill(session, node, target)  # again and again, because a member may still be removing files
+        return all(
+            abs(_reported_free_bytes(session, node) - target) < _TOLERANCE for node, target in targets.items()
+        )
 
-    def have_room_again() -> bool:
-        return all(_room_of(session, node) >= room + _TOLERANCE for node, room in rooms.items())
+    def have_space_again() -> bool:
+        return all(
+            _reported_free_bytes(session, node) >= target + _TOLERANCE for node, target in targets.items()
+        )
 
     driver = session.driver
     within = session.thresholds.heal_within
-    rooms = {node: int(count * _SIZE) for node, count in values.items()}
-    # A member that catches up would take an earlier value out of its room.
-    newest = max(_replica_status(session, node)["revision"] for node in rooms)
+    targets = {node: int(count * _SIZE) for node, count in values.items()}
+    # A member that catches up would take an earlier value out of its free space.
+    newest = max(_replica_status(session, node)["revision"] for node in targets)
     wait_until(
-        lambda: all(_replica_status(session, node)["revision"] >= newest for node in rooms),
+        lambda: all(_replica_status(session, node)["revision"] >= newest for node in targets),
         within,
         what="all members to catch up",
     )
     with ExitStack() as emptying:
-        for node, room in rooms.items():
-            if _free_bytes(session, node) <= room + _WRITERS * _SIZE:
+        for node, target in targets.items():
+            if _free_bytes(session, node) <= target + _WRITERS * _SIZE:
                 raise SkipStep(f"the disk of {node} is too small; raise state_mib")
             ballast = _ballast_of(session, node)
             emptying.callback(run_script, driver, node, "remove the ballast", 'rm -f "$1".*', ballast)
-            _fill(session, node, room)
-            session.history.event("note", f"{node} has room for {room:,} bytes", node=node)
+            _fill(session, node, target)
+            session.history.event("note", f"{node} has space for {target:,} bytes", node=node)
         wait_until(have_noticed_ballast, within, what="the members to notice the ballast")
         yield
-    wait_until(have_room_again, within, what="the members to notice that the ballast is gone")
-    wait_for_voters(session, session.names[0], len(session.names), "after the disks had room again")
+    wait_until(have_space_again, within, what="the members to notice that the ballast is gone")
+    wait_for_voters(session, session.names[0], len(session.names), "after the disks had space again")
 
 
-def _fill(session: LailaSession, node: str, room: int) -> None:
-    """Add a file of ballast, if a node's disk has more than this room."""
-    surplus = _free_bytes(session, node) - room
+def _fill(session: LailaSession, node: str, target: int) -> None:
+    """Add a file of ballast, if a node's disk has more than this space."""
+    surplus = _free_bytes(session, node) - target
     if surplus > _TOLERANCE // 2:
         file = f"{_ballast_of(session, node)}.{secrets.token_hex(4)}"
         run_script(session.driver, node, "fill the disk", _ALLOCATE, file, str(surplus))
@@ -152,13 +156,13 @@ def _ballast_of(session: LailaSession, node: str) -> str:
 
 
 def _free_bytes(session: LailaSession, node: str) -> int:
-    """Return the room on a node's disk. Its member reports less while it expects writes."""
+    """Return the space on a node's disk. Its member reports less while it expects writes."""
     free, size = free_kib(session.driver, node, session.driver.files.state_path(node))
     return (free << 10) - kept_free(size << 10)
 
 
-def _room_of(session: LailaSession, node: str) -> int:
-    return int(_replica_status(session, node)["room"])
+def _reported_free_bytes(session: LailaSession, node: str) -> int:
+    return int(_replica_status(session, node)["free_bytes"])
 
 
 def _replica_status(session: LailaSession, node: str) -> Mapping[str, Any]:

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from laila.lab.drivers.deployment import Deployment
 from laila.lab.faults import fault_class
 from laila.lab.faults.schedule import FaultSpec
-from laila.lab.faults.turns import run_turn
+from laila.lab.faults.turn_runner import run_turn
 from laila.lab.run.plan import Plan
 from laila.lab.run.steps import SkipStep
 from laila.lab.run.trial_steps import make_fault_context

@@ -19,7 +19,7 @@ from laila.lab.drivers.client_connection import OperationResult
 from laila.lab.faults.base import FaultContext
 from laila.lab.faults.probes import written
 from laila.lab.faults.schedule import FaultSpec
-from laila.lab.faults.turns import run_turn
+from laila.lab.faults.turn_runner import run_turn
 from laila.lab.run.client import ProgramClient
 from laila.lab.run.steps import SkipStep
 from laila.lab.topology import VolumeSpec

@@ -128,7 +128,7 @@ class CatchUp:
     def request_snapshot(self) -> None:
         """Begin to copy a snapshot of the leader.
 
-        A member without room for the next entry asks for one too, because later entries may free that room.
+        A member without space for the next entry asks for one too, because later entries may free that space.
         """
         if (self._raft.needs_snapshot or self.stuck) and self._raft.leader_id and self._raft.leader is None:
             self._begin(_SNAPSHOT, self._receive_snapshot)
@@ -209,7 +209,7 @@ class CatchUp:
             if header.applied.position <= self._raft.log.commit:
                 return None
             if self.stuck:
-                self._transfers.require_room(header.size - self._table.header.size)
+                self._transfers.require_space(header.size - self._table.header.size)
             with self._retention.working_for(lease, {}):
                 return await self._copy(header, sessions, lease, sources, id)
         except OSError:
@@ -230,7 +230,7 @@ class CatchUp:
         try:
             while page := await self._tasks.ask(sources[0], protocol.SnapshotPage(store, id, after)):
                 size = sum(len(fields[0]) + len(fields[8] or b"") for fields in page)
-                self._transfers.require_room(size)
+                self._transfers.require_space(size)
                 await self._tasks.run(partial(writer.add, await self._completed(page, lease, sources, id)))
                 after = page[-1][0]
                 self._transfers.received += size

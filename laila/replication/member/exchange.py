@@ -1,7 +1,18 @@
 """Carries Raft's messages between members, and learns who answers at each address.
 
-Requests of Raft travel in a request of the host, and their responses in its answer. Both begin with a `Sender`.
-Messages count only if they are meant for this member's id, in its store and its epoch, and the tables of both agree.
+Raft's core addresses members by id, but the network knows only addresses, and what runs at an address can change.
+Suppose that A leads, and that its membership has the member `b1` at node2:
+
+1. `send` puts A's messages for `b1` into one `Deliver` request to node2. It begins with A's `Sender`: its store, epoch
+   and id, its free space, and the hash of its table.
+2. At node2, `receive` passes the messages to Raft. Once their effects are on disk, `answer` returns Raft's responses
+   behind node2's own `Sender`. So each exchange also tells the leader about the follower's clock and disk.
+3. Now node2 loses its disk, and restarts as the blank member `b2`. A's messages are meant for `b1`, so it ignores them,
+   but it still answers with its `Sender`. A notes it in `strangers`, and later replaces `b1` with `b2` as a learner.
+
+The rule is that messages count only if they are meant for this member's id, in its store and its epoch, and if the
+tables of both sides agree. Otherwise a member that has lost its data could vote twice, or acknowledge entries that it
+no longer has.
 """
 
 from __future__ import annotations
@@ -36,7 +47,7 @@ from laila.replication.storage.directory import Directory
 _RESPONSES = (AppendResponse, HeartbeatResponse, VoteResponse)
 _FROM_LEADER = (Heartbeat, AppendRequest)
 _ASKED_AT = attrgetter("asked_at")
-_ROOM = attrgetter("sender.room")
+_FREE_BYTES = attrgetter("sender.free_bytes")
 
 
 class Answer(Struct):
@@ -75,7 +86,7 @@ class Exchange:
         routes: Addresses to use instead of those in the membership, by id.
         excluded: Why this member is no longer part of the store, if another one has said so.
         superseded: Whether a later epoch exists. The members of this one then form no quorum any more.
-        room: The bytes that this member can still store. That, `behind` and `stuck` are for its `Sender`.
+        free_bytes: The bytes that this member can still store. That, `behind` and `stuck` are for its `Sender`.
     """
 
     def __init__(
@@ -99,7 +110,7 @@ class Exchange:
         self.routes: dict[str, str] = {}
         self.excluded = ""
         self.superseded = False
-        self.room = 0
+        self.free_bytes = 0
         self.behind = True
         self.stuck = False
         self._answers: dict[str, Answer] = {}
@@ -177,9 +188,9 @@ class Exchange:
         return answers, needed
 
     @property
-    def least_room(self) -> int:
-        """The room of the fullest member that has ever answered, or of this one if that is less."""
-        return int(min((self.room, *map(_ROOM, self._answers.values()))))
+    def least_free_bytes(self) -> int:
+        """The free space of the fullest member that has ever answered, or of this one if that is less."""
+        return int(min((self.free_bytes, *map(_FREE_BYTES, self._answers.values()))))
 
     def _members(self) -> _Roster:
         membership = self._raft.log.membership
@@ -196,7 +207,7 @@ class Exchange:
         log = self._raft.log
         address = self._members().own_address
         return Sender(
-            identity.store, identity.epoch, identity.member, address, host.advertised, host.node, self.room,
+            identity.store, identity.epoch, identity.member, address, host.advertised, host.node, self.free_bytes,
             host.wall(), log.commit, log.last, self._agreement.applied, self._agreement.hash, self.behind, self.stuck,
         )  # fmt: skip
 

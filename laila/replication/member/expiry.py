@@ -120,7 +120,7 @@ class Expiry:
         """The Unix time up to which rows are removed although no request waits for them."""
         self._debt = 0
         """The expiring rows that were written while others were due. Steps grow by as many, to keep up."""
-        self._lacks_room = False
+        self._lacks_space = False
         self._ended = False
 
     @property
@@ -154,7 +154,7 @@ class Expiry:
             self._debt += accesses.expiring
         await self.before_read(accesses.scope(table), time)
 
-    def begin_step(self, room: int) -> Expire:
+    def begin_step(self, free_bytes: int) -> Expire:
         """Return the next step, which needs at most this many bytes of disk. The previous one must have ended."""
         keys: dict[bytes, None] = {}
         self._demands.sort(key=lambda demand: len(demand.keys))
@@ -167,7 +167,7 @@ class Expiry:
         time = max([self._time, *(demand.time for demand in self._served)])
         others = (key for key in self._machine.due_keys(time) if key not in keys)
         due = itertools.islice(itertools.chain(keys, others), STEP_ROWS + self._debt)
-        taken, footprint, self._lacks_room = removals_within(room, due, self._machine.table)
+        taken, footprint, self._lacks_space = removals_within(free_bytes, due, self._machine.table)
         self._debt = max(0, self._debt - len(taken))
         return Expire(time, taken, footprint)
 
@@ -176,11 +176,11 @@ class Expiry:
         if self._machine.next_due > self._time:
             self._time = -math.inf
             self._debt = 0
-        elif not (self._in_background or self._debt or self._lacks_room):
+        elif not (self._in_background or self._debt or self._lacks_space):
             self._time = -math.inf
         served, self._served = self._served, []
         for demand in served:
-            demand.resume(self._lacks_room)
+            demand.resume(self._lacks_space)
 
     def end(self) -> None:
         """Fail all waiting requests."""

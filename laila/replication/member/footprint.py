@@ -57,12 +57,12 @@ class Footprint(Struct):
 class Removals(NamedTuple):
     keys: tuple[bytes, ...]
     footprint: int
-    lacks_room: bool
+    lacks_space: bool
     """Whether more keys would have been taken on a larger disk."""
 
 
-def removals_within(room: int, keys: Iterable[bytes], table: TableFile) -> Removals:
-    """Return as many of the keys as can be removed in this room and by one command, but at least one."""
+def removals_within(free_bytes: int, keys: Iterable[bytes], table: TableFile) -> Removals:
+    """Return as many of the keys as can be removed in this space and by one command, but at least one."""
     footprint = Footprint()
     table_size = functools.cache(table.size)
     taken = list[bytes]()
@@ -71,16 +71,16 @@ def removals_within(room: int, keys: Iterable[bytes], table: TableFile) -> Remov
     for key in keys:
         footprint.add(Delete(key))
         size = footprint.size(table_size)
-        if taken and (size > room or footprint.added > MAX_PART):
+        if taken and (size > free_bytes or footprint.added > MAX_PART):
             break
         taken.append(key)
         needed = size
-    return Removals(tuple(taken), needed, size > room)
+    return Removals(tuple(taken), needed, size > free_bytes)
 
 
-def rows_within(room: int, table: TableFile) -> int:
-    """Return how many rows can be changed in this room. A few always can, thanks to the reserve."""
-    return sys.maxsize if room >= table.size() else max(_FEW_ROWS, room // _CHANGED_BYTES)
+def rows_within(free_bytes: int, table: TableFile) -> int:
+    """Return how many rows can be changed in this space. A few always can, thanks to the reserve."""
+    return sys.maxsize if free_bytes >= table.size() else max(_FEW_ROWS, free_bytes // _CHANGED_BYTES)
 
 
 def footprint_of(entry: LogEntry) -> int:

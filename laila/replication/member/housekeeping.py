@@ -8,11 +8,11 @@ is a part of the disk that is kept free for removals. All measures are in bytes:
     _logged_bytes              the footprints of the entries that the last checkpoint does not cover
     _applied_bytes             the part of `_logged_bytes` whose entries have been applied
     _unmerged_bytes            what the last checkpoint left in SQLite's log, which has yet to be copied to the table
-    reservations.unwritten     the room that was promised to large values, and that they have yet to fill
+    reservations.unwritten     the space that was promised to large values, and that they have yet to fill
     free_bytes                 _disk_free less the logged, unmerged and unwritten bytes; the leader admits writes by it
     free_bytes_with_reserve    free_bytes + half of the reserve, for work that has been admitted already
 
-A committed entry cannot be refused, so there must be room to apply it. A checkpoint makes room by replacing the
+A committed entry cannot be refused, so there must be space to apply it. A checkpoint frees space by replacing the
 estimates with what the entries really took. One is due at once when `_logged_bytes` exceeds `free_bytes` or
 `CHECKPOINT_BYTES`, or when the next entry would not fit beside `_applied_bytes`. Otherwise checkpoints follow a timer.
 
@@ -105,7 +105,7 @@ class Housekeeping:
 
     @property
     def checkpoint_is_near(self) -> bool:
-        """Whether a checkpoint is due or soon will be, because of the room that the entries take."""
+        """Whether a checkpoint is due or soon will be, because of the space that the entries take."""
         return self._disk_is_low or self._logged_bytes > min(CHECKPOINT_BYTES, self.free_bytes // 2)
 
     def wrote(self, entries: Sequence[LogEntry]) -> None:
@@ -115,7 +115,7 @@ class Housekeeping:
         if self._logged_bytes > self._disk_free // 4 or self._disk_is_low:
             self._measure()
 
-    def claim_room(self, entry: LogEntry) -> bool:
+    def claim_space(self, entry: LogEntry) -> bool:
         """Account for an entry that is about to be applied. Return False if it fits only after a checkpoint."""
         claimed = self._applied_bytes + footprint_of(entry)
         if (
@@ -211,7 +211,7 @@ class Housekeeping:
 
     def _measure(self) -> None:
         self._retention.reservations.measured()
-        self._disk_free, self._disk_size = self._directory.room()
+        self._disk_free, self._disk_size = self._directory.disk_space()
         if self._table.history.resize(self._disk_size, keep_values=not self._disk_is_low):
             self._may_shrink = True
 
@@ -221,7 +221,7 @@ class Housekeeping:
     def _pages_to_give_back(self) -> int:
         """Return how many unused pages a checkpoint may return to the file system.
 
-        A busy table needs its free pages again. Giving one back moves another, which takes room in SQLite's log.
+        A busy table needs its free pages again. Giving one back moves another, which takes space in SQLite's log.
         """
         if self._table.header.applied.position > self._checkpointed and not self._disk_is_low:
             return 0
@@ -240,7 +240,7 @@ class Housekeeping:
         moving = [one.match for id, one in followers.items() if one.active and not contacts[id].stuck]
         needed = min(moving, default=applied)
         allowance = retention.allowance(self._table, moving=True)
-        # Even a full disk keeps a few entries, because a snapshot needs room for a second table.
+        # Even a full disk keeps a few entries, because a snapshot needs space for a second table.
         stalled_bytes = retention.STALLED_BYTES
         if self._disk_is_low:
             stalled_bytes = min(stalled_bytes, self._directory.reserve // 8)

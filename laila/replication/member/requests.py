@@ -183,7 +183,7 @@ class Requests:
             self._transfers.reserve(
                 lease, {digest: size for digest, size in request.values if not inode(digest)}
             )
-            self._member.exchange.room = self._member.housekeeping.free_bytes
+            self._member.exchange.free_bytes = self._member.housekeeping.free_bytes
         await self._in_background(lease, fetch)
         return values.keys() <= lease.verified.keys() or lease.progress
 
@@ -366,12 +366,14 @@ class Requests:
             raise NotLeader("this member's disk has failed, so it hands over")
 
     def _reserve(self, token: bytes, values: dict[bytes, int], *, frees_space: bool) -> None:
-        """Give a writer the room for those of its values that have none yet, on the disks of a quorum."""
+        """Give a writer the space for those of its values that have none yet, on the disks of a quorum."""
         admission = self._member.lead().admission
         housekeeping = self._member.housekeeping
         lease = self._retention.renew(WRITE, token)
         if lease and lease.unwritten and housekeeping.free_bytes_with_reserve < 0:
-            self._retention.end(WRITE, token)  # another program has taken its room, so it must apply again
+            self._retention.end(
+                WRITE, token
+            )  # another program has taken its free space, so it must apply again
             lease = None
         if lease is not None:
             values = {
@@ -380,10 +382,10 @@ class Requests:
                 if digest not in lease.reserved and digest not in lease.verified
             }
         if values:
-            self._member.exchange.room = housekeeping.free_bytes
-            admission.require_room(sum(values.values()), frees_space=frees_space, lease=lease)
+            self._member.exchange.free_bytes = housekeeping.free_bytes
+            admission.require_space(sum(values.values()), frees_space=frees_space, lease=lease)
             self._retention.reservations.add(self._retention.lease(WRITE, token), values)
-            self._member.exchange.room = housekeeping.free_bytes
+            self._member.exchange.free_bytes = housekeeping.free_bytes
 
     async def _spread(self, reply: Reply, request: protocol.Spread) -> Any:
         """Return the digests that the leader lacks, or else what `Leadership.spread` answers."""

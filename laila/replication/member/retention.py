@@ -16,8 +16,8 @@ So the rule is: **a file stays while the table, the log or a lease names it.** A
 a snapshot, or a member that catches up. It ends when its holder is done, or has made no progress for `NO_PROGRESS`
 seconds, as after the death of a client.
 
-A lease also *reserves* the room for the values that it is going to receive. Otherwise several writers would each be
-promised the same room, and all fail halfway. While room is short, or after a link was lost, writers are *suspected*:
+A lease also *reserves* the space for the values that it is going to receive. Otherwise several writers would each be
+promised the same space, and all fail halfway. While space is short, or after a link was lost, writers are *suspected*:
 each must make its next request within `ANSWER` seconds.
 
 A file may be damaged, so its existence proves nothing. A member stores a log entry only after it has read the entry's
@@ -55,7 +55,7 @@ STALLED_BYTES = 32 << 20
 MOVING_BYTES = 256 << 20
 """How much replaced data is kept for a member or a reader that makes progress."""
 _FULL_BYTES = 1 << 20
-"""How much replaced data is kept for readers even on a full disk. Otherwise the limit is the room that is left."""
+"""How much replaced data is kept for readers even on a full disk. Otherwise the limit is the space that is left."""
 MAX_WRITES = 10_000
 """The most leases of writers. Those of downloads are at most as many as the files."""
 
@@ -87,8 +87,8 @@ class ValueLease:
         uploads: The files that are being received from a client, by their digest and size.
         snapshot: The open snapshot, for a lease of the kind `SNAPSHOT`.
         owner: The role of a snapshot's reader.
-        reserved: The size of each value for which it was given room.
-        unwritten: The bytes of that room that it has not filled yet.
+        reserved: The size of each value for which it was given space.
+        unwritten: The bytes of that space that it has not filled yet.
         spread_at: The monotonic time at which the leader first asked the others to fetch the reserved values.
         is_suspected: Whether its writer may be gone.
         has_ended: Whether it has ended, though tasks may still work for it.
@@ -113,7 +113,7 @@ class ValueLease:
 
 
 class Reservations:
-    """The room on one member's disk that is promised to leases, and the room that is about to become free.
+    """The space on one member's disk that is promised to leases, and the space that is about to become free.
 
     Attributes:
         sizes: The bytes that each lease was given, whether it has written them or not.
@@ -131,7 +131,7 @@ class Reservations:
         self._freed_bytes = 0
 
     def add(self, lease: ValueLease, values: Mapping[bytes, int]) -> None:
-        """Promise a lease the room for values that it has none for yet."""
+        """Promise a lease the space for values that it has none for yet."""
         if size := sum(values.values()):
             lease.reserved.update(values)
             lease.unwritten += size
@@ -141,7 +141,7 @@ class Reservations:
             self.unwritten += size
 
     def remove(self, lease: ValueLease) -> int:
-        """Take back the room that a lease has not filled. Return all that it was given."""
+        """Take back the space that a lease has not filled. Return all that it was given."""
         size = self.sizes.pop(lease, 0)
         self.total -= size
         self.unwritten -= lease.unwritten
@@ -187,7 +187,7 @@ class Retention:
         missing: The size of each missing value, by digest.
         restored: Values that were missing, and whose published files are still to be written. The member clears it.
         snapshots: The leases that have a snapshot.
-        reservations: The room that the leases were promised.
+        reservations: The space that the leases were promised.
     """
 
     def __init__(self, values: Values, table: TableFile, log: RaftLog, host: Host) -> None:
@@ -241,7 +241,7 @@ class Retention:
                 self._release(lease)
 
     def end(self, kind: str, holder: Hashable, *, stored: bool = False) -> None:
-        """End a holder's lease, if it has one. The room of values that were `stored` does not become free."""
+        """End a holder's lease, if it has one. The free space of values that were `stored` does not become free."""
         if lease := self._leases.pop((kind, holder), None):
             lease.has_ended = True
             size = self.reservations.remove(lease)
@@ -301,7 +301,7 @@ class Retention:
             if lease.snapshot is not None and row.revision <= lease.snapshot.header.revision:
                 lease.values[row.digest] = row.size
 
-    def limit_readers(self, room: int) -> None:
+    def limit_readers(self, free_bytes: int) -> None:
         """End the oldest reads until the others keep no more than their allowance. Call it before a checkpoint."""
         readers = [lease for lease in self._leases.values() if lease.key[0] in (DOWNLOAD, SNAPSHOT)]
         kept = set[bytes]()
@@ -314,7 +314,7 @@ class Retention:
             replaced = [digest for digest in lease.values.keys() - kept if not self._table.uses(digest)]
             size = kept_bytes + sum(lease.values[digest] for digest in replaced)
             moving = now - lease.renewed < timeouts.ANSWER
-            limit = min(allowance(self._table, moving=moving), max(_FULL_BYTES, room))
+            limit = min(allowance(self._table, moving=moving), max(_FULL_BYTES, free_bytes))
             if size + (journal if lease.snapshot else 0) > limit:
                 self.end(*lease.key)
             else:

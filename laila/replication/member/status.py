@@ -60,7 +60,7 @@ def status_of(member: Member, host: Host) -> dict[str, Any]:
         "lag": 0 if leader is None else max(0, leader.commit - raft.log.last),
         "rows": sum(count for count, _ in header.totals.values()),
         "bytes": header.size,
-        "room": max(0, member.housekeeping.free_bytes),
+        "free_bytes": max(0, member.housekeeping.free_bytes),
         "disk_is_late": member.disk.is_late,
         "repairs": member.directory.repairs,
         "missing": len(member.retention.missing),
@@ -119,7 +119,7 @@ def state_of(member: Member, host: Host) -> tuple[str, str]:
 
 
 def _is_full_alone(member: Member) -> bool:
-    """Whether this member's disk is full while another one has room.
+    """Whether this member's disk is full while another one has space.
 
     If all disks are full, the members stay ready, since reads and removals must still reach them.
     """
@@ -130,7 +130,7 @@ def _is_full_alone(member: Member) -> bool:
         others = [exchange.contacts.get(member.raft.leader_id)]
     else:
         others = [answer.sender for answer in exchange.answers()[0]]
-    return any(other is not None and other.room > member.directory.reserve for other in others)
+    return any(other is not None and other.free_bytes > member.directory.reserve for other in others)
 
 
 def creation_refusal(member: Member, host: Host) -> tuple[str, list[str]]:

@@ -1,8 +1,19 @@
 """Moves large values: from a client to the leader, from there to the other members, and back to a client.
 
-A member pulls what it lacks from any member that has it: the values that a client is about to write, those that the log
-or a snapshot names, and those that are damaged here. So one mechanism serves all three, and the leader keeps no state
-for a transfer. Jobs read and write the files, so the member's thread never waits.
+A large value is a file, named by its digest. The log holds only that name, so the file must be on a quorum first.
+Suppose that a client writes 100 MB, and that A leads B and C:
+
+1. The client sends `Upload` requests of up to 4 MiB to A, under a *lease* that keeps the unfinished file from being
+   removed. A verifies the digest when the last piece has arrived (`upload`).
+2. The client sends `Spread`, and A asks B and C to `Fetch` the value. Each pulls the pieces from A (`fetch`), which
+   reads them from its file (`serve`).
+3. Once B or C has it, the client sends the transaction, and A appends that to the log.
+4. If C was down, it later finds the digest in the log or in a snapshot, and pulls the value from A or B. It does the
+   same if its own file turns out to be damaged.
+
+The rule is that a member pulls what it lacks, from any member that has it. So one mechanism serves writes, catching up
+and repair, and the leader keeps no state for a transfer. Jobs read and write the files, so the member's thread never
+waits.
 """
 
 from __future__ import annotations
@@ -13,7 +24,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, Final, NamedTuple
+from typing import Any, NamedTuple
 
 from blake3 import blake3
 
@@ -24,7 +35,7 @@ from laila.replication.commands import Row
 from laila.replication.member.host import Host
 from laila.replication.member.retention import DOWNLOAD, SNAPSHOT, WRITE, Retention, ValueLease
 from laila.replication.member.tasks import Tasks
-from laila.replication.protocol import MAX_PIECES, Pieces
+from laila.replication.protocol import MAX_PIECES, Missing, Pieces
 from laila.replication.storage.directory import Directory
 from laila.replication.storage.values import IncomingValue, Piece
 from laila.replication.window import FULL_PIECE, MAX_REQUESTS, MAX_WINDOW, Flight, Window
@@ -34,9 +45,6 @@ from laila.system.files.extents import Extent, pieces_of
 
 log = logging.getLogger("laila.replication")
 
-LOST: Final = False
-NOT_HERE: Final = None
-"""In place of a piece: the member needs that value too and has no intact copy; or it merely does not have it."""
 _VERIFY_BYTES = 64 << 20
 """The bytes of values after which one job of verifying ends."""
 _MAX_OPEN = 2 * MAX_REQUESTS
@@ -151,7 +159,7 @@ class Transfers:
     async def download(self, request: protocol.Download) -> Pieces:
         """Return a piece of a value, which is kept until its last piece has been read. Raises NotFound.
 
-        The piece is `NOT_HERE` if the value is missing because its snapshot is not here. That is no sign of damage.
+        The piece is `NOT_HERE` if the value is missing because its snapshot is not here. That is not a sign of damage.
         """
         digest = request.digest
         snapshot = self._retention.renew(SNAPSHOT, request.snapshot)
@@ -168,7 +176,7 @@ class Transfers:
         if not piece or request.offset + len(piece) >= size:
             self._retention.end(DOWNLOAD, digest)
         if not piece and request.snapshot and snapshot is None:
-            return Pieces([NOT_HERE])
+            return Pieces([Missing.NOT_HERE])
         if not piece:
             raise NotFound(f"this member does not have the value {digest.hex()[:16]}")
         return Pieces([piece])
@@ -176,16 +184,20 @@ class Transfers:
     # -- for other members --
 
     async def serve(self, request: protocol.Pull) -> Pieces:
-        """Return the pieces, with `LOST` or `NOT_HERE` for those that cannot be read."""
+        """Return the pieces, and for each that cannot be read, why it is `Missing`."""
 
         def read() -> list[bytes | None]:
             return [self._values.read(digest, offset, size) for digest, _, offset, size in request.pieces]
 
         self._retention.renew(SNAPSHOT, request.snapshot)
-        answer = Pieces(await self._tasks.run(read))
-        for position, (digest, size, _, _) in enumerate(request.pieces):
-            if not answer[position]:
-                answer[position] = LOST if await self.inspect(digest, size) else NOT_HERE
+        answer = Pieces()
+        for piece, (digest, size, _, _) in zip(await self._tasks.run(read), request.pieces, strict=True):
+            if piece:
+                answer.append(piece)
+            elif await self.inspect(digest, size):
+                answer.append(Missing.LOST)
+            else:
+                answer.append(Missing.NOT_HERE)
         return answer
 
     async def inspect(self, digest: bytes, size: int) -> bool:
@@ -264,19 +276,19 @@ class Transfers:
         raise no_copy(failures)
 
     def reserve(self, lease: ValueLease, values: Mapping[bytes, int]) -> None:
-        """Give a lease the room for those of the values that it has none for. Raises StorageError and NotFound."""
+        """Give a lease the space for those of the values that it has none for. Raises StorageError and NotFound."""
         if lease.has_ended:
             raise NotFound("the write has ended")
         wanted = {digest: size for digest, size in values.items() if digest not in lease.reserved}
-        self.require_room(sum(wanted.values()), promised=lease.unwritten)
+        self.require_space(sum(wanted.values()), promised=lease.unwritten)
         self._retention.reservations.add(lease, wanted)
 
-    def require_room(self, size: int, promised: int = 0) -> None:
+    def require_space(self, size: int, promised: int = 0) -> None:
         """Raise StorageError unless these bytes fit beside all that were `promised`, which others may have taken."""
         if size > self._spare():
             self._retention.reservations.suspect_writers()
             raise StorageError(
-                f"the disk of {self._directory.root} has no room for {size + promised:,} more bytes; enlarge it, "
+                f"the disk of {self._directory.root} has no space for {size + promised:,} more bytes; enlarge it, "
                 "free some space on it, or forget entries",
                 reason="ENOSPC",
                 executed="no",
@@ -309,7 +321,7 @@ class Transfers:
         asked = deque[tuple[list[_Span], Flight, Awaitable[Any]]]()
         try:
             while True:
-                while window.has_room(len(asked)) and (batch := _next_batch(queue, window.piece_size)):
+                while window.has_capacity(len(asked)) and (batch := _next_batch(queue, window.piece_size)):
                     self.reserve(lease, {span.value.digest: span.value.size for span in batch})
                     wanted = tuple((one.digest, one.size, offset, size) for one, offset, size in batch)
                     answer = self._tasks.ask(source, protocol.Pull(self._store, wanted, snapshot))
@@ -335,9 +347,9 @@ class Transfers:
         for (incoming, offset, size), data in zip(batch, answer, strict=True):
             if incoming.is_discarded:
                 continue
-            if data is LOST:
+            if data is Missing.LOST:
                 lost.append(incoming.digest)
-            if not data:
+            if isinstance(data, Missing):
                 incoming.discard()
             elif len(data) == size:
                 pieces.append(Piece(incoming, offset, data))
@@ -400,15 +412,15 @@ async def _from_source(answer: Awaitable[Any]) -> Any:
         raise _Unanswered(error) from None
 
 
-def _next_batch(queue: deque[_Span], room: int) -> list[_Span]:
-    """Take up to `room` bytes from what is left to ask for. Only the last value may have a rest."""
+def _next_batch(queue: deque[_Span], max_bytes: int) -> list[_Span]:
+    """Take up to `max_bytes` from what is left to ask for. Only the last value may have a rest."""
     batch = list[_Span]()
-    while queue and room > 0 and len(batch) < MAX_PIECES:
+    while queue and max_bytes > 0 and len(batch) < MAX_PIECES:
         incoming, offset, size = queue.popleft()
         if incoming.is_discarded:
             continue
-        if size > room:
-            queue.appendleft(_Span(incoming, offset + room, size - room))
-        batch.append(_Span(incoming, offset, max(1, min(room, size))))
-        room -= size
+        if size > max_bytes:
+            queue.appendleft(_Span(incoming, offset + max_bytes, size - max_bytes))
+        batch.append(_Span(incoming, offset, max(1, min(max_bytes, size))))
+        max_bytes -= size
     return batch

@@ -1,7 +1,7 @@
 """Lets the clients that update one row take turns, instead of all writing and all but one failing.
 
 Each revision of a row is one turn. The leader gives it to the first client that reads the row for an update, and holds
-such reads of other clients until the row has changed. A turn is no lock: anybody may write meanwhile, and only the
+such reads of other clients until the row has changed. A turn is not a lock: anybody may write meanwhile, and only the
 comparison in a transaction keeps an update safe. So turns are not replicated, and may be forgotten at any time.
 """
 

@@ -215,7 +215,7 @@ class Directory:
         new_table.rename(self._metadata / "table")
         sync_directory(self._metadata)
 
-    def room(self) -> tuple[int, int]:
+    def disk_space(self) -> tuple[int, int]:
         """Return the free bytes beyond those that are reserved for removals, and the size of the file system.
 
         Raises StorageError if the directory has been removed or unmounted, since nothing written there would last.
@@ -264,7 +264,7 @@ class Directory:
         host = socket.gethostname()
         with contextlib.suppress(FileExistsError):
             path.symlink_to(host)
-        if (owner := os.readlink(path)) != host:  # noqa: PTH115  # it is no path
+        if (owner := os.readlink(path)) != host:  # noqa: PTH115  # it is not a path
             raise UnsafeVolume(
                 f"{self.root} is on a network volume, where only one host may use a replica, and that is {owner}. Let "
                 f"a node there serve it; or, if {owner} no longer uses it, remove {path}"
@@ -285,7 +285,7 @@ class Directory:
             intact = snapshots.salvage(self._metadata / "table", copy)
         except apsw.FullError as error:
             raise StorageError(
-                f"the table in {self.root} is damaged, and its disk has no room for a repaired copy; enlarge the disk, "
+                f"the table in {self.root} is damaged, and its disk is too full for a repaired copy; enlarge the disk, "
                 "or free some space on it",
                 reason="ENOSPC",
             ) from error

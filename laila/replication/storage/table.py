@@ -79,7 +79,7 @@ def disk_errors() -> Iterator[None]:
 def as_os_error(error: Exception) -> OSError:
     if isinstance(error, OSError):
         return error
-    # SQLite reports a disk without room for the index of its log as an I/O error.
+    # SQLite reports a disk without space for the index of its log as an I/O error.
     code = getattr(error, "extendedresult", None)
     is_full = isinstance(error, apsw.FullError) or code == apsw.SQLITE_IOERR_SHMSIZE
     return OSError(errno.ENOSPC if is_full else errno.EIO, f"{type(error).__name__}: {error}")

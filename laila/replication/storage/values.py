@@ -188,7 +188,7 @@ class Values:
             self.path(digest).rename(self._quarantine / f"{digest.hex()}.{secrets.token_hex(4)}")
 
     def reuse(self, digests: Iterable[bytes]) -> None:
-        """Link the files of these values from quarantine, so that a rebuild needs no room for a second copy."""
+        """Link the files of these values from quarantine, so that a rebuild needs no space for a second copy."""
         for earlier in sorted(self._quarantine.glob("*/values"))[-1:]:
             for digest in digests:
                 with contextlib.suppress(OSError):  # then it is fetched

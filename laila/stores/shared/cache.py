@@ -177,14 +177,14 @@ class Cache:
         ):
             size = os.fstat(original.fileno()).st_size
             try:
-                self._make_room(size)
+                self._free_up_space(size)
                 copy, digest = _copy(original.fileno(), self._new, stack)
             except StorageError as error:
                 if error.reason not in ("ENOSPC", "EDQUOT"):
                     raise
                 stack.close()
                 self._evict(0)
-                self._make_room(size)
+                self._free_up_space(size)
                 copy, digest = _copy(original.fileno(), self._new, stack)
             with reported(f"read {copy}"):
                 head = read_head(copy)
@@ -273,13 +273,13 @@ class Cache:
     def _path(self, digest: str) -> Path:
         return self._copies / f"{digest}.maif"
 
-    # -- making room -------------------------------------------------------------------------------------
+    # -- making space -------------------------------------------------------------------------------------
 
     def _charge(self, size: int) -> int:
         """The bytes that a copy counts as: whole blocks, and enough to keep the copies below `MAX_COPIES`."""
         return math.ceil(max(size, self.capacity / MAX_COPIES) / _MIN_FILE_SIZE) * _MIN_FILE_SIZE
 
-    def _make_room(self, size: int) -> None:
+    def _free_up_space(self, size: int) -> None:
         """Account for a copy before it is made, so that a crash leaves the usage too high rather than too low."""
         charge = self._charge(size)
         flags = os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW
@@ -293,7 +293,7 @@ class Cache:
 
     def _evict(self, max_bytes: int) -> None:
         """Evict copies until at most `max_bytes` bytes are left, and remove unfinished copies of killed processes."""
-        with reported(f"make room in the cache {self.directory}"):
+        with reported(f"free space in the cache {self.directory}"):
             sweep(self._new, suffix="")
             copies = sorted(self._list_copies())
             total = sum(size for _, size, _ in copies)

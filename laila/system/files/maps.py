@@ -17,7 +17,7 @@ _MAP_FIXED = 0x10
 _MAP_NORESERVE = 0x4000 if sys.platform == "linux" else 0
 _MADV_POPULATE_READ = 22
 _PAGES_PER_WRITE = 512
-"""Every pipe has room for this many bytes, and `writev` takes that many buffers."""
+"""Every pipe has space for this many bytes, and `writev` takes that many buffers."""
 
 
 def map_file(descriptor: int, size: int, *, shared: bool = False) -> mmap.mmap:

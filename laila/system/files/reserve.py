@@ -58,7 +58,7 @@ class Reserve:
                 os.ftruncate(descriptor, reached)
 
     def refill(self, size: int) -> None:
-        """Make the reserve take at least this many bytes, or else as large a part of them as there is room for."""
+        """Make the reserve take at least this many bytes, or else as large a part of them as there is space for."""
         present = self.size()
         for wanted in (size, size // 2, size // 4):
             with contextlib.suppress(OSError):

@@ -78,7 +78,7 @@ def query(connection, statements):
     return results
 
 
-class Keeper:
+class ShadowOwner:
     def __init__(self, connect, directory):
         self._connect, self.directory = functools.cache(connect), directory
 
@@ -125,7 +125,7 @@ def test_a_shadow(server, tmp_path):
     in_test(["BEGIN", *(COMMON + SCHEMAS[protocol] + ROWS).split(";\n")])
     reader = DIALECTS[protocol]()
     snapshot = reader.snapshot(in_test)
-    shadow = Shadow(Keeper(connect, tmp_path), protocol, new_name())
+    shadow = Shadow(ShadowOwner(connect, tmp_path), protocol, new_name())
     shadow.create(snapshot.schema)
     shadow.load(snapshot)
     in_copy = functools.partial(query, connect(shadow.name))

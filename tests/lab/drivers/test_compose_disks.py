@@ -15,7 +15,7 @@ from laila.lab.drivers.capabilities import Disks
 from laila.lab.drivers.compose import disks as compose_disks
 from laila.lab.drivers.linux import disks
 from laila.lab.faults.base import FaultContext, FaultHadNoEffect, FaultSpec
-from laila.lab.faults.turns import run_turn
+from laila.lab.faults.turn_runner import run_turn
 from tests.support.compose_projects import IMAGE, need_engine, running, write
 
 

@@ -16,7 +16,8 @@ from laila.errors import BadConfig, LabError
 from laila.lab import faults
 from laila.lab.drivers.base import Driver, NodeState
 from laila.lab.drivers.capabilities import Restarts
-from laila.lab.faults import roles, turns
+from laila.lab.faults import roles
+from laila.lab.faults import turn_runner as turns
 from laila.lab.faults.base import FaultContext, NodeFault, Unrecovered
 from laila.lab.faults.schedule import FaultSpec, Timing, schedule
 from laila.lab.run import topology_file

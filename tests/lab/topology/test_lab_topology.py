@@ -316,7 +316,9 @@ def test_the_compose_files_say_the_same(name: str) -> None:
     assert topology.image.partition(":")[0] + ":dev" in whole
     own = (COMPOSE / f"{name}.yaml").read_text(encoding="utf-8")
     environment = yaml.safe_load(own)["x-environment"]
-    assert environment["LAILA_POOLS"].partition("@")[0] == pools  # the lab creates the store itself
+    assert (
+        re.sub("laila://.*/", "replicated:", environment["LAILA_POOLS"]) == pools
+    )  # the lab creates the store
     assert set(re.findall(r"^  (node\d+):$", own, re.MULTILINE)) == set(topology.names)
     for volume in topology.volumes:
         assert own.count(f'"{volume.name}:{volume.at}"') == len([*topology.nodes, "app"])

@@ -148,7 +148,7 @@ def test_a_lost_majority_stops_the_store_until_it_is_recovered(cluster: Cluster)
 
 @pytest.mark.linux
 @pytest.mark.thorough
-def test_full_disks_refuse_writes_and_forgetting_makes_room(cluster: Cluster) -> None:
+def test_full_disks_refuse_writes_and_forgetting_frees_space(cluster: Cluster) -> None:
     def fill(size: int, stored: list[str]) -> bool:
         """Write until a refusal. Return whether a MiB fitted: the members take a moment to free deleted entries."""
         with pytest.raises(StorageError, match="forget entries") as refusal:
@@ -158,7 +158,7 @@ def test_full_disks_refuse_writes_and_forgetting_makes_room(cluster: Cluster) ->
         assert (refusal.value.reason, key in pool) == ("ENOSPC", False)
         return len(stored) * size > 1 << 20
 
-    def has_room() -> bool:
+    def has_capacity() -> bool:
         with contextlib.suppress(StorageError):
             pool["again"] = os.urandom(500_000)
             return pool.delete("again")
@@ -169,10 +169,10 @@ def test_full_disks_refuse_writes_and_forgetting_makes_room(cluster: Cluster) ->
         node.program = sys.executable, "-c", mounted(node.state, "size=6m") + laila_with({})[2]
     pool = cluster.start(nodes).pool()
     for size in (20_000, 200_000):  # in the table, and in files
-        wait_until(partial(fill, size, stored := []), "room for a MiB")
+        wait_until(partial(fill, size, stored := []), "space for a MiB")
         assert all(len(pool[key]) == size for key in stored)
         assert all(pool.delete(key) for key in stored)
-        wait_until(has_room, "room")
+        wait_until(has_capacity, "free space")
     assert pool.admin.compare()["ok"]
 
 

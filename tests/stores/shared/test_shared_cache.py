@@ -233,7 +233,7 @@ def test_a_clock_that_went_back_only_costs_time(tmp_path: Path) -> None:
     assert 0 < Fingerprint.of(path.lstat(), now=path.stat().st_ctime - 10_000).unsettled <= COARSE_SETTLE_TIME
 
 
-# -- room ----------------------------------------------------------------------------------------------
+# -- space ----------------------------------------------------------------------------------------------
 
 
 def test_the_least_recently_used_copies_go(open_store: Open) -> None:
@@ -330,7 +330,7 @@ def test_copies_that_are_in_use_stay(open_store: Open) -> None:
     assert len(copies(store)) == 1
 
 
-def test_without_room_for_anything_artifacts_are_served_all_the_same(open_store: Open) -> None:
+def test_without_space_for_anything_artifacts_are_served_all_the_same(open_store: Open) -> None:
     store = open_store(cache_bytes=0)
     for number in range(3):
         store.save("blob", blob(number))
@@ -492,7 +492,7 @@ def test_a_copy_that_is_evicted_before_it_is_read_is_made_again(
 
 
 def test_copies_that_others_throw_away_are_no_missing_artifacts(open_store: Open) -> None:
-    """Another process makes room in the same cache, over and over: what is on the volume is there all the same."""
+    """Another process frees space in the same cache, over and over: what is on the volume is there all the same."""
     store = open_store()
     store.create("there", "text")
     other = Cache(Path(store.local_cache), 1)

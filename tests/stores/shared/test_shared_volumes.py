@@ -76,7 +76,7 @@ with SharedArtifactStore(sys.argv[1]) as store:
     assert store.load("doc").sequence == 1
     assert store.names() == ["doc"]
     assert not [name for name in os.listdir(sys.argv[1]) if name.endswith(".tmp")]
-    store.create("doc", "there is room for this")
+    store.create("doc", "there is space for this")
 """
 
 
@@ -119,7 +119,7 @@ with SharedArtifactStore(sys.argv[1], sys.argv[2]) as store:
     other.add_binary(os.urandom(3 << 20))
     store.save("two", other)
     store.load_cached("one")
-    store.load_cached("two")  # makes room for itself
+    store.load_cached("two")  # frees space for itself
     huge = create_maif("huge")
     huge.add_binary(os.urandom(8 << 20))
     store.save("huge", huge)
@@ -132,7 +132,7 @@ with SharedArtifactStore(sys.argv[1], sys.argv[2]) as store:
 """
 
 
-def test_a_full_cache_makes_room_or_says_so(shared: Path, tmp_path: Path) -> None:
+def test_a_full_cache_frees_space_or_says_so(shared: Path, tmp_path: Path) -> None:
     output = run(FULL_CACHE, shared, tmp_path / "cache", before=mounted(tmp_path / "cache", "size=5m"))
     assert output.startswith("ENOSPC cannot copy into the cache")
     assert "local_cache" in output

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
 
-class _Keeper:
+class _ShadowOwner:
     def __init__(self, database: tracing.Database) -> None:
         self._database = database
         self._connections: dict[str, tuple[tracing.Execute, Callable[[], object]]] = {}
@@ -47,7 +47,7 @@ class _Keeper:
 
 
 def serve(database: tracing.Database, shadow: str, directory: str) -> None:
-    keeper = _Keeper(database)
+    keeper = _ShadowOwner(database)
     try:
         lab = link.Link("keeper", shadow=shadow, directory=directory)
         lab.serve({name: getattr(keeper, name) for name in ("query", "query_once", "at_exit", "remove")})

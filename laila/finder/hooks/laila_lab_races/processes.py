@@ -75,7 +75,7 @@ def used_connections() -> list[Any]:
 def _silence() -> None:
     sys.dont_write_bytecode = True
     threading.settrace(None)  # coverage
-    # A log is no reason to leave a request out.
+    # A log is not a reason to leave a request out.
     handlers = import_module("logging.handlers")
     for owner in (logging.FileHandler, handlers.SysLogHandler, handlers.SocketHandler):
         owner.handle = lambda *_: True  # type: ignore[method-assign]

@@ -83,7 +83,7 @@ class Link:
 
 
 class KeeperLink:
-    """A `shadow.Keeper` that passes each call on to the agent's keeper process."""
+    """A `shadow.ShadowOwner` that passes each call on to the agent's keeper process."""
 
     def __init__(self, link: Link, directory: str) -> None:
         self.link = link

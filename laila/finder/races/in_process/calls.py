@@ -64,7 +64,7 @@ def effective_writes(calls: Sequence[Call]) -> list[Call]:
 
 
 def route_name(route: str) -> str:
-    """Replace the ids in a route with `*`. The agent has replaced its parameters, so `step2` is no id."""
+    """Replace the ids in a route with `*`. The agent has replaced its parameters, so `step2` is not an id."""
     return "/".join(part if _NUMBERED_WORD.fullmatch(part) else template(part) for part in route.split("/"))
 
 

@@ -35,7 +35,7 @@ _BYPASS_POOLER = (
 Values = Mapping[str, Any]
 
 
-class Keeper(typing.Protocol):
+class ShadowOwner(typing.Protocol):
     """The process that has the connections to a shadow and to its server, and a directory that it removes."""
 
     directory: str
@@ -62,7 +62,7 @@ class Shadow:
         name: The name of the database, or the path of its file.
     """
 
-    def __init__(self, keeper: Keeper, protocol: str, name: str) -> None:
+    def __init__(self, keeper: ShadowOwner, protocol: str, name: str) -> None:
         if not _NAME.fullmatch(name):
             raise LabError(f"{name} is not the name of a shadow database")
         self.keeper = keeper

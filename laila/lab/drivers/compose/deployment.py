@@ -196,7 +196,7 @@ class ComposeDeployment(Deployment):
                     f"{service} exited with code {code} when it ran again, as at every `docker compose up`"
                 )
 
-    def make_room(self, name: str, *, has_started: bool) -> NodeLimits:
+    def raise_limits(self, name: str, *, has_started: bool) -> NodeLimits:
         if self._driver.borrowed or unsupported_reason(self._driver, ResourceLimits):
             return NodeLimits()
         container = self._nodes.get(name)

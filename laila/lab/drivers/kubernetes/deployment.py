@@ -289,7 +289,7 @@ class PodDeployment(Deployment):
 
     # -- limits
 
-    def make_room(self, name: str, *, has_started: bool) -> NodeLimits:
+    def raise_limits(self, name: str, *, has_started: bool) -> NodeLimits:
         pod = self._pods.get(name)
         if self._driver.borrowed or pod.metadata.uid in self._limits:
             return self._limits.get(pod.metadata.uid, NodeLimits())

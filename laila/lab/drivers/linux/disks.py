@@ -41,7 +41,7 @@ FACT = "disks"
 """
 OPTIONS = "noauto_da_alloc,commit=300"
 MIN_SIZE_MIB = 16
-"""The size of the smallest disk. Below this the journal of ext4 leaves no room for a node."""
+"""The size of the smallest disk. Below this the journal of ext4 leaves no space for a node."""
 VOLUME_MIB = 1024
 """The minimum size of a shared volume's disk. The file is sparse, so only written data takes space."""
 _SHUTDOWN = 0x8004587D  # EXT4_IOC_SHUTDOWN, Linux 4.11

@@ -139,7 +139,7 @@ class Forwarding(enum.Enum):
     BLACKHOLE = "hole"
     """Packets between the two nodes are dropped, so connection attempts get no response. A client that keeps waiting
     is connected by the kernel's retransmissions once the rule ends. This is a listener whose backlog is full: it has
-    room for one connection, which the proxy opens itself, and Linux then ignores further attempts.
+    capacity for one connection, which the proxy opens itself, and Linux then ignores further attempts.
     """
 
 

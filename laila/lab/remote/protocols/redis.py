@@ -51,7 +51,7 @@ _KINDS = {
 }
 """The kind of write of each command.
 
-Taking a message from a queue and acknowledging it are no writes: they are a part of its delivery.
+Taking a message from a queue and acknowledging it are not writes: they are a part of its delivery.
 """
 _PRECEDENCE = (
     Write.ADDITIVE,

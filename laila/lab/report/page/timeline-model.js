@@ -66,7 +66,7 @@ const affectedAs = (function () {
   return found;
 })();
 
-// The test's own process is no target of faults, but its links are.
+// The test's own process is not a target of faults, but its links are.
 const hits = (fault, name) =>
   fault.nodes.includes(name) || (name === data.test && fault.traffic?.some((one) => one.link.includes(name)));
 

@@ -15,7 +15,7 @@ from laila.peering.wire import frames as wire
 from laila.system.mutex import new_mutex
 
 
-class Admission:
+class DispatchOrder:
     """The large requests of one link that are not dispatched yet, and at most `limit` events that wait for them."""
 
     def __init__(self, limit: int) -> None:

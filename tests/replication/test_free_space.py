@@ -1,4 +1,4 @@
-"""Large values on small disks: room is reserved when an upload begins, and freed when it ends."""
+"""Large values on small disks: space is reserved when an upload begins, and freed when it ends."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def used(machine: Machine) -> int:
     return sum(path.stat().st_size for folder in folders for path in folder.iterdir())
 
 
-def give_room(world: Cluster, values: float, *machines: Machine) -> None:
+def set_free_space(world: Cluster, values: float, *machines: Machine) -> None:
     """Let these disks, or all, hold this many values. A follower may take one more out of its reserve."""
 
     def usage(machine: Machine, limit: int) -> SimpleNamespace:
@@ -83,7 +83,7 @@ def spread(world: Cluster, value: bytes) -> None:
 def test_as_many_simultaneous_writes_are_stored_as_fit(
     world: Cluster, small: Callable[[Cluster], list[Machine]], parts: int
 ) -> None:
-    give_room(world, 2.8, *small(world))
+    set_free_space(world, 2.8, *small(world))
     writes = [
         {b"e%d-%d" % (rank, part): os.urandom(SIZE // parts) for part in range(parts)} for rank in range(4)
     ]
@@ -95,37 +95,37 @@ def test_as_many_simultaneous_writes_are_stored_as_fit(
 
 
 @pytest.mark.parametrize("seed", [1, 53, 86], ids=["plain", "a new leader", "a disk measured during a write"])
-def test_writers_that_replace_their_values_take_turns_with_the_room(tmp_path: Path, seed: int) -> None:
+def test_writers_that_replace_their_values_take_turns_with_the_space(tmp_path: Path, seed: int) -> None:
     chance = random.Random(seed)  # noqa: S311  # it must repeat
     with no_unexpected_errors(), Cluster(chance, tmp_path.resolve(), 3).running() as world:
-        give_room(world, 4.5)
+        set_free_space(world, 4.5)
         for _ in range(2):
             outcomes = at_once(world, [{b"e%d" % rank: os.urandom(SIZE)} for rank in range(3)])
             assert list(map(type, outcomes)) == [int] * 3
 
 
-def test_a_write_that_waits_too_long_for_room_says_so(world: Cluster) -> None:
-    give_room(world, 1.5)
+def test_a_write_that_waits_too_long_for_space_says_so(world: Cluster) -> None:
+    set_free_space(world, 1.5)
     slow = connect(world, slowness=timeouts.ANSWER / 2)
     world.start_program(lambda: programs.put(slow, {b"eslow": os.urandom(SIZE)}))
     world.until(lambda: used(head(world)), "the upload has not begun")
     impatient = connect(world)
     impatient.timeout = 1.0
-    with pytest.raises(Busy, match="nothing was stored: other writes still hold the room"):
+    with pytest.raises(Busy, match="nothing was stored: other writes still hold the space"):
         world.run_program(lambda: programs.put(impatient, {b"ekey": os.urandom(SIZE)}))
     assert write(world, {b"esmall": b"value"})
 
 
 @pytest.mark.parametrize("stage", [partial(begin_upload, sent=1000), spread], ids=["upload", "spread"])
-def test_the_room_of_a_dead_writer_goes_to_the_next_one(world: Cluster, stage: Callable[..., None]) -> None:
-    give_room(world, 3.5)
+def test_the_space_of_a_dead_writer_goes_to_the_next_one(world: Cluster, stage: Callable[..., None]) -> None:
+    set_free_space(world, 3.5)
     stage(world, os.urandom(SIZE))
     began = world.now
     assert write(world, {b"ekey": os.urandom(3 * SIZE)})
     assert world.now - began < timeouts.NO_PROGRESS / 2
 
 
-def test_a_failed_write_frees_its_room_on_all_members(
+def test_a_failed_write_frees_its_space_on_all_members(
     world: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def to_leader(request: protocol.Request, deadline: float) -> Any:
@@ -144,7 +144,7 @@ def test_a_failed_write_frees_its_room_on_all_members(
     assert not any(map(used, world.machines.values()))
 
 
-def test_a_write_whose_condition_fails_soon_frees_its_room(world: Cluster) -> None:
+def test_a_write_whose_condition_fails_soon_frees_its_space(world: Cluster) -> None:
     batch = Batch()
     batch.require(b"ekey", 1)
     batch.put(b"ekey", Value([os.urandom(SIZE)]))
@@ -161,10 +161,10 @@ def test_a_leader_that_steps_down_discards_incomplete_uploads(world: Cluster) ->
     assert not member(former).retention.reservations.total
 
 
-def test_the_values_that_a_follower_fetches_share_its_room(world: Cluster) -> None:
+def test_the_values_that_a_follower_fetches_share_its_space(world: Cluster) -> None:
     values = [os.urandom(SIZE) for _ in range(3)]
     follower = followers(world)[0]
-    give_room(world, 0.5, follower)
+    set_free_space(world, 0.5, follower)
     answers: list[Any] = []
     for value in values:
         world.ask(head(world), protocol.Upload(ANY, value[:8], digest(value), SIZE, 0, value, False))
@@ -176,8 +176,8 @@ def test_the_values_that_a_follower_fetches_share_its_room(world: Cluster) -> No
 
 def test_a_full_leader_hands_over_to_a_member_that_can_store_the_value(world: Cluster) -> None:
     full = head(world)
-    give_room(world, 2.2)
-    give_room(world, 0.3, full)
+    set_free_space(world, 2.2)
+    set_free_space(world, 0.3, full)
     write(world, {b"ekey": (value := os.urandom(2 * SIZE))})
     assert head(world) is not full
     assert read(world, b"ekey") == value
@@ -196,15 +196,15 @@ def test_a_leader_whose_disk_fills_during_an_upload_hands_over(world: Cluster) -
 
 @pytest.mark.parametrize("advice", ["forget entries", "enlarge the disks"])
 def test_the_advice_of_a_full_store_helps_at_once(world: Cluster, advice: str) -> None:
-    give_room(world, 2.5)
+    set_free_space(world, 2.5)
     write(world, {b"eold": os.urandom(2 * SIZE)})
     message = refusal_of(world, value := os.urandom(SIZE)).message
     assert advice in message
-    assert all(f"{address} has room for" in message for address in world.machines)
+    assert all(f"{address} has space for" in message for address in world.machines)
     if advice == "forget entries":
         delete(world, b"eold")
     else:
-        give_room(world, 3.5)
+        set_free_space(world, 3.5)
     assert write(world, {b"ekey": value})
 
 
@@ -216,7 +216,7 @@ def test_a_full_member_is_not_told_to_give_up_its_data_while_another_is_down(
     """Emptying its directory would leave one member of three."""
     down, other = followers(world)
     full = head(world) if role == "leader" else other
-    give_room(world, 0.3, full)
+    set_free_space(world, 0.3, full)
     down.crash(power=False)
     world.pass_time(down_for)
     message = refusal_of(world, value := os.urandom(2 * SIZE)).message
@@ -232,7 +232,7 @@ def test_a_full_member_is_not_told_to_give_up_its_data_while_another_is_down(
 @pytest.mark.parametrize("advice", ["forget entries", "enlarge it"])
 def test_the_advice_of_a_member_that_cannot_catch_up_helps(world: Cluster, advice: str) -> None:
     full = followers(world)[0]
-    give_room(world, 0.3, full)
+    set_free_space(world, 0.3, full)
     write(world, {b"ekey": os.urandom(2 * SIZE)})
     world.until(lambda: member(full).catch_up.stuck, "it has not noticed")
     assert advice in member(full).catch_up.problem
@@ -240,5 +240,5 @@ def test_the_advice_of_a_member_that_cannot_catch_up_helps(world: Cluster, advic
     if advice == "forget entries":
         delete(world, b"ekey")
     else:
-        give_room(world, 3, full)
+        set_free_space(world, 3, full)
     world.until(world.has_converged, "it has not caught up")
