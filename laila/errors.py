@@ -5,6 +5,7 @@ LailaError
 │   ├── UnsupportedType (also TypeError)    a type cannot be encoded, or this program cannot read an intact value
 │   ├── Immutable (also AttributeError)     a constant, or a field of an entry, cannot change
 │   ├── LimitExceeded                   a named limit was exceeded
+│   ├── InvalidRequest                  a node cannot read a request, although it has the caller's level
 │   ├── WeakSecret                      a secret that could be guessed
 │   ├── BadName                         an invalid name for an artifact, agent, task or lock
 │   └── BadConfig                       the configuration is invalid
@@ -49,6 +50,7 @@ LailaError
 │   └── AlreadyPublished (also FileExistsError)  the same for an artifact or a result
 ├── OutcomeUnknown                      a lost answer hides whether a write took effect
 ├── TaskFailed                          a task was given up after too many failed attempts
+├── UpgradeRequired                     a request needs a newer release, or a finished upgrade; nothing has run
 ├── DeadlineExceeded (also TimeoutError)
 ├── Busy                                a queue is full; try again later
 ├── Closed                              this policy, peer or connection was closed
@@ -140,6 +142,34 @@ class LimitExceeded(BadValue):
         self.limit = limit
         self.allowed = allowed
         self.got = got
+
+
+class InvalidRequest(BadValue):
+    """A node cannot read a request. If the two sides have different levels, the caller gets UpgradeRequired instead.
+
+    Attributes:
+        problem: What the node has found in the request.
+        node: Its name, or else its id.
+        version: Its version of laila.
+        level: Its compatibility level.
+    """
+
+    def __init__(
+        self, message: str, *, problem: str = "", node: str = "", version: str = "", level: int = 0
+    ) -> None:
+        super().__init__(message)
+        self.problem = problem
+        self.node = node
+        self.version = version
+        self.level = level
+
+    @classmethod
+    def to(cls, receiver: str, problem: str) -> InvalidRequest:
+        """Return the error for a request to a receiver such as "a replica"."""
+        return cls(
+            f"this is not a valid request to {receiver}: {problem}; see docs/reference/wire.md",
+            problem=problem,
+        )
 
 
 class WeakSecret(BadValue):
@@ -425,6 +455,12 @@ class OutcomeUnknown(LailaError):
     """A write may or may not have taken effect, because its answer was lost. Read the value before you repeat it."""
 
     executed = "maybe"
+
+
+class UpgradeRequired(LailaError):
+    """A request needs a newer release on one side, or a store whose upgrade is finished. The message says which."""
+
+    executed = "no"
 
 
 class DeadlineExceeded(LailaError, TimeoutError):

@@ -36,8 +36,10 @@ jobs:
         run: |
           version=$(sed -n 's/^version = "\(.*\)"/\1/p' pyproject.toml | head -n1)
           [[ $GITHUB_REF_NAME == "v$version" ]] || { echo "::error::tag $GITHUB_REF_NAME is not v$version"; exit 1; }
-          grep -q "^## $version" CHANGELOG.md || { echo "::error::CHANGELOG.md has no section for $version"; exit 1; }
+          grep -q "^## $version ([0-9]" CHANGELOG.md || { echo "::error::CHANGELOG.md has no date for $version"; exit 1; }
       - name: Build
+        env:
+          LAILA_BUILD: release # laila/version.py
         run: |
           python -m pip install build twine
           SOURCE_DATE_EPOCH=$(git log -1 --format=%ct) python -m build

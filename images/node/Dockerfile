@@ -63,6 +63,8 @@ RUN /pip/bin/pip --python /opt/laila/bin/python install --no-index --no-compile 
 
 FROM packages AS laila
 ARG SETTLE
+# The commit, or `release`, for a context that is a checkout: .git is not part of it (laila/version.py).
+ARG LAILA_BUILD
 COPY pyproject.toml README.md* LICENSE* /src/
 COPY laila /src/laila
 # A node builds no images and writes no projects, but pyproject.toml expects these folders.

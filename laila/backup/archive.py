@@ -18,8 +18,7 @@ has a slash in its name, and these *rows* do. Their digest is their SHA-256 too,
     removed/NAME       the `VersionSummary` of the last version of a removed artifact
     plain/NAME[/PART]  the ids of an artifact's earlier files without a lineage, separated by white space
 
-The artifacts and the rows of an application have the same names, after `applications/APPLICATION/`. Format 1 is the
-same without `entries/`, and is read too.
+The artifacts and the rows of an application have the same names, after `applications/APPLICATION/`.
 
 The summary is JSON with the SHA-256 of everything before it, so its one signature covers the entries and the list of
 names too. The signed message begins with the first line, so that nothing else that a trusted key has signed, such as an
@@ -61,7 +60,6 @@ PLAIN_FILES = "plain/"
 _APPLICATIONS = "applications/"
 _MAGIC = b"laila backup "
 _FIRST_LINE = _MAGIC + b"2\n"
-_READABLE = (_MAGIC + b"1\n", _FIRST_LINE)
 _SMALL_ENTRIES = "entries/"
 _HEADER = struct.Struct("<HQ32s")
 _SIZES = struct.Struct("<HQ")
@@ -213,7 +211,6 @@ class BackupReader:
         self._file = file
         self._location = location
         self._bytes_read = 0
-        self._first_line = b""
         self._hash = hashlib.sha256()
 
     def verify(self, trust: TrustSet, progress: OnProgress = no_progress) -> BackupSummary:
@@ -258,8 +255,7 @@ class BackupReader:
 
     def _check_format(self) -> None:
         line = self._file.read(len(_FIRST_LINE))
-        if any(known.startswith(line) for known in _READABLE):  # a truncated one fails at the next read
-            self._first_line = line
+        if _FIRST_LINE.startswith(line):  # a truncated one fails at the next read
             self._hash.update(line)
             return
         if line.startswith(_MAGIC):
@@ -280,7 +276,7 @@ class BackupReader:
             certificate = bytes.fromhex(summary.certificate)
         except (BadValue, ValueError, TypeError, RecursionError) as error:
             raise self._damaged("its summary cannot be read") from error
-        if not verify_signature(key, signature, self._first_line + data):
+        if not verify_signature(key, signature, _FIRST_LINE + data):
             raise self._damaged("its summary is not validly signed")
         if summary.sha256 != self._hash.hexdigest() or end != signature or self._file.read(1):
             raise self._damaged("its content does not match its signature")

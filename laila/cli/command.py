@@ -146,7 +146,7 @@ def command(
         description: The text above the options in `--help`.
         epilog: The text below them, with examples.
         options: The options and positional arguments.
-        name: The command's name. Defaults to the name of the function.
+        name: The command's name. Defaults to the name of the function, with hyphens.
         summary: The command's line in the help of its group.
         json: The help of `--json`, or an empty string for a command without that option.
         failures: If given, only these errors exit with 1, and all others with 2.
@@ -154,7 +154,7 @@ def command(
 
     def declare(run: Run) -> Command:
         def add(commands: argparse._SubParsersAction[Parser]) -> None:
-            command_name = name or run.__name__
+            command_name = name or run.__name__.replace("_", "-")
             listed: dict[str, Any] = {} if summary is None else {"help": summary}
             parser = commands.add_parser(command_name, description=description, epilog=epilog, **listed)
             for add_option in options:

@@ -162,14 +162,19 @@ def _load(name: str) -> Command:
     return loaded
 
 
-@command("Print the version.", "examples:\n  laila version\n  laila version --json")
+@command(
+    "Print the version. That of a build which is not a release ends with its commit, as in 0.1.0+g1a2b3c4d.",
+    "examples:\n  laila version\n  laila version --json",
+)
 def version(arguments: argparse.Namespace) -> None:
     import platform
 
-    from laila.version import VERSION
+    from laila.version import LEVEL, RELEASE, build, full_version
 
     python = platform.python_version()
-    print_result(arguments, {"version": VERSION, "python": python}, f"laila {VERSION} (Python {python})")
+    commit = None if build() == RELEASE else build()
+    result = {"version": full_version(), "commit": commit, "level": LEVEL, "python": python}
+    print_result(arguments, result, f"laila {full_version()} (Python {python})")
 
 
 if __name__ == "__main__":

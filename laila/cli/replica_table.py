@@ -22,6 +22,7 @@ def status_lines(report: Mapping[str, Any]) -> list[str]:
             *(_number(item[key]) for key in ("rows", "lag")),
             *("-" if item[key] is None else size(item[key]) for key in ("bytes", "free_bytes")),
             _number(item["quarantined"]),
+            plain(item["version"] or "-"),
         ]
         for item in replicas
     ]
@@ -35,8 +36,20 @@ def status_lines(report: Mapping[str, Any]) -> list[str]:
         for address, reason in item["cannot_reach"].items()
         if address in answering
     ]
-    head = ["REPLICA", "STATE", "ROLE", "ROWS", "LAG", "SIZE", "FREE", "QUARANTINED"]
-    return [f"{count}; {verdict}", "", table(head, rows), *(["", *errors] if errors else [])]
+    head = ["REPLICA", "STATE", "ROLE", "ROWS", "LAG", "SIZE", "FREE", "QUARANTINED", "VERSION"]
+    notes = [*errors, *_upgrade_lines(report)]
+    return [f"{count}; {verdict}", "", table(head, rows), *(["", *notes] if notes else [])]
+
+
+def _upgrade_lines(report: Mapping[str, Any]) -> list[str]:
+    if report["mixed_versions"]:
+        return ["the members run different versions; complete the upgrade, or roll it back"]
+    levels = [item["supported_level"] for item in report["replicas"]]
+    if report["level"] and None not in levels and min(levels) > report["level"]:
+        return [
+            "all members are upgraded, and can be rolled back until you run `laila replicas finish-upgrade`"
+        ]
+    return []
 
 
 def comparison_lines(report: Mapping[str, Any]) -> list[str]:

@@ -22,7 +22,15 @@ from laila.cli.replica_table import (
     version_lines,
 )
 from laila.cli.storages import REPLICAS, named_stores, store_option, values_on_disk
-from laila.errors import BadConfig, ConditionFailed, Corrupt, MembershipBusy, NotFound, UnknownService
+from laila.errors import (
+    BadConfig,
+    ConditionFailed,
+    Corrupt,
+    MembershipBusy,
+    NotFound,
+    UnknownService,
+    UpgradeRequired,
+)
 from laila.node.settings import size
 from laila.replication.addresses import DEFAULT_STORE, NodesAddress, address_of, is_node, listed_replicas
 from laila.replication.admin import Admin
@@ -70,7 +78,7 @@ def _action(
         timeout_option(None, "seconds without progress after which a request fails (default: 30)"),
         *own,
         summary=summary,
-        failures=(NotFound, MembershipBusy, ConditionFailed, Corrupt),
+        failures=(NotFound, MembershipBusy, ConditionFailed, Corrupt, UpgradeRequired),
     )
 
 
@@ -207,6 +215,23 @@ def members(arguments: argparse.Namespace) -> None:
     print_result(arguments, listing, member_lines)
 
 
+@_action(
+    "let the store use the formats of its members' release; this ends the time for a rollback",
+    "Raise the store's compatibility level to that of its members' release, once all of them run it. Until then the\n"
+    "store uses only the log entries and formats of the earlier release, so its members can be rolled back.\n"
+    "Afterwards they cannot: the earlier release refuses their data. It is safe to repeat the command.",
+    ("the store has the level of its members", "a member still runs an earlier release"),
+    "examples:\n  laila replicas status\n  laila replicas finish-upgrade",
+)
+def finish_upgrade(arguments: argparse.Namespace) -> None:
+    with open_replicas(arguments) as store:
+        before, level = Admin(store.client).finish_upgrade()
+    line = f"the store has the compatibility level {level} already; there was nothing to finish"
+    if level > before:
+        line = f"the upgrade is finished: the store's compatibility level has risen from {before} to {level}"
+    print_result(arguments, {"previous_level": before, "level": level}, line)
+
+
 def _progress(line: str) -> None:
     if sys.stderr.isatty():
         print(line, file=sys.stderr, flush=True)
@@ -333,5 +358,5 @@ GROUP = group(
     "replicas",
     "Manage the replicas of a ReplicatedStore.\n" + _REPLICA_HELP,
     _EXAMPLES + "\n\nEvery action has its own --help.",
-    [status, verify, scrub, recover, history, members],
+    [status, verify, scrub, recover, history, members, finish_upgrade],
 )

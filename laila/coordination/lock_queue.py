@@ -53,7 +53,7 @@ class Requester(NamedTuple):
     purpose: _Text = ""
 
 
-class LockCall(msgspec.Struct, array_like=True, frozen=True):
+class LockCall(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
     """One call on the lock whose row has this `key`.
 
     | action   | effect on the request with this `id`                                                       |

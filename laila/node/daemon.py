@@ -43,7 +43,7 @@ from laila.pools.schemes import SERVER_KINDS
 from laila.system import startup
 from laila.system.open_files import raise_file_limit
 from laila.system.secret import exposure
-from laila.version import VERSION
+from laila.version import full_version
 
 log = logging.getLogger("laila.node")
 
@@ -70,7 +70,7 @@ class Daemon:
 
     def __init__(self, config: NodeConfig, secrets: NodeSecrets) -> None:
         self.config = config
-        self.state = NodeStatus(config.name, VERSION)
+        self.state = NodeStatus(config.name, full_version())
         self._secrets = secrets
         self._stop_guard = StopGuard(self.state)
         self._grace = config.grace

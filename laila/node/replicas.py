@@ -36,6 +36,18 @@ log = logging.getLogger("laila.node.replicas")
 
 SCRUB_RATE = 16 << 20
 """The bytes per second that the weekly scrub reads."""
+_SHOWN = (
+    "term",
+    "revision",
+    "rows",
+    "bytes",
+    "free_bytes",
+    "lag",
+    "repairs",
+    "missing",
+    "quarantined",
+    "level",
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -162,22 +174,11 @@ class ServedReplica:
 
     def view(self) -> dict[str, Any]:
         """Return what `/status.json` shows of this replica. None means unknown."""
-        fields = (
-            "term",
-            "revision",
-            "rows",
-            "bytes",
-            "free_bytes",
-            "lag",
-            "repairs",
-            "missing",
-            "quarantined",
-        )
         view: dict[str, Any] = {
             "store": self.name,
             "where": str(self.path),
             "id": None,
-            **dict.fromkeys(fields),
+            **dict.fromkeys((*_SHOWN, "mixed_versions")),
         }
         try:
             status = self.status()
@@ -189,15 +190,27 @@ class ServedReplica:
                 "quorum": None,
                 "members": [],
             }
+        members = [_member_view(status, *member) for member in status["members"]]
+        for member in members:
+            member["version"] = status["software"] if member["here"] else self._version_at(member["where"])
         return view | {
-            **{name: status[name] for name in fields},
+            **{name: status[name] for name in _SHOWN},
             "id": status["store"] or None,
             "state": status["state"],
             "error": status["reason"] or None,
             "leader": status["leader"] == status["id"],
             "quorum": bool(status["leader"]) if status["store"] else None,
-            "members": [_member_view(status, *member) for member in status["members"]],
+            "mixed_versions": len({member["version"] for member in members if member["version"]}) > 1,
+            "members": members,
         }
+
+    def _version_at(self, address: str) -> str | None:
+        """Return the version in another member's hello, or None without a link to it."""
+        try:
+            link = self.service.links.peer(address, is_urgent=False).link
+        except LailaError:
+            return None
+        return link.peer.software if link and link.peer else None
 
     def hand_over(self) -> None:
         """If this member leads, let another one take over, so that writes do not wait for an election."""

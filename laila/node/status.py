@@ -305,6 +305,8 @@ _REPLICA = {
     "leader": ("leader", "1 if the local member is the leader, otherwise 0."),
     "term": ("term", "Raft term; increases with each election."),
     "revision": ("revision", "Revision of the local table; increases with each log entry."),
+    "level": ("level", "The store's compatibility level; `laila replicas finish-upgrade` raises it."),
+    "mixed_versions": ("mixed_versions", "1 if the members that this node reaches run different versions."),
     "repairs_total": ("repairs", "Damaged values and tables that were replaced with intact copies."),
 }
 

@@ -61,7 +61,7 @@ from laila.system.keyring import Role, Secret, keyring_of
 from laila.system.mutex import new_mutex
 from laila.system.open_files import leaves_spare_descriptors
 from laila.system.servers import interrupts
-from laila.version import VERSION
+from laila.version import full_version
 
 if TYPE_CHECKING:
     from laila.system.spool import Spool
@@ -648,7 +648,7 @@ class Communication(Completable):
             name=self.name,
             instance=self.instance,
             listen=listen,
-            software=f"laila {VERSION}",
+            software=full_version(),
             max_requests=self.limits.max_requests,
             max_body=self.limits.max_body,
             delegation=self._delegation,

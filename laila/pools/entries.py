@@ -3,7 +3,7 @@
 An entry encodes its data when it is created. Later changes to the original object, or to an object that `data`
 returned, do not affect it. A record is the codec's encoding of one of these lists:
 
-    [kind, nickname, evolution, data]                                    written by earlier builds
+    [kind, nickname, evolution, data]                                    a pool's own lists, and what digests cover
     [kind, nickname, evolution, timestamp, data]
     [kind, nickname, evolution, timestamp, history, data]                a variable with a bounded history
     [kind, nickname, evolution, timestamp, history, ttl, expires, data]  an entry that expires
@@ -338,7 +338,7 @@ class Entry(_Fields, Wrapper):
     def creation_timestamp(self) -> str | None:
         """When this version was created, such as "2026-01-31T12:00:00.123+00:00".
 
-        It is None for an entry that an earlier build of laila stored without a time.
+        It is None for an entry that was stored without a time.
         """
         return _timestamp(self._created) if isinstance(self._created, float) else self._created
 

@@ -401,12 +401,15 @@ class VariableIndex:
         """Read an index. A peer may have written it, so it is checked."""
         self._charge(len(index.head) // 16)
         try:
-            fields = msgpack.unpackb(index.head)
-            listed, *others = map(_checked, fields[3:6])
-            kept, surplus = others or (_merged(listed), [])  # earlier builds wrote only the first list
-            [last] = fields[6:] or [0]  # with an eighth field, the record would count as one that expires
-            bound, pending = last if type(last) is list else (last, [])  # a backup may have only the bound
-            versions = Versions(_merged(listed), kept, surplus, bound, _merged(_checked(pending)))
+            # With an eighth field, the record would count as one that expires.
+            listed, kept, surplus, (bound, pending) = msgpack.unpackb(index.head)[3:]
+            versions = Versions(
+                _merged(_checked(listed)),
+                _checked(kept),
+                _checked(surplus),
+                bound,
+                _merged(_checked(pending)),
+            )
             valid = _held(versions) <= MAX_VERSIONS
             valid = valid and (bound is None or (type(bound) is int and bound >= 0))
         except (ValueError, TypeError, LookupError, msgpack.UnpackException):

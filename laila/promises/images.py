@@ -16,10 +16,11 @@ from collections.abc import Sequence
 from importlib import metadata
 from pathlib import Path
 
+from laila import version
 from laila.errors import LabError
 from laila.lab.remote import supervisor
-from laila.lab.topology.image_recipe import TAG, ImageRecipe, source_files
-from laila.system.files.shipped import IMAGES, PACKAGE
+from laila.lab.topology.image_recipe import TAG, ImageRecipe
+from laila.system.files.shipped import IMAGES, PACKAGE, source_files
 
 _NODE_SOURCES = (PACKAGE, IMAGES / "node")
 _PIP_SETTINGS = ("index-url", "extra-index-url", "trusted-host", "proxy", "timeout")
@@ -99,6 +100,7 @@ def _write_node_context(context: Path) -> Sequence[str]:
         copy = context / "laila" / file.relative_to(PACKAGE)
         copy.parent.mkdir(parents=True, exist_ok=True)
         shutil.copyfile(file, copy)
+    (context / "laila" / version.STAMP.name).write_text(f"{version.build()}\n", encoding="ascii")
     (context / "pyproject.toml").write_text(_pyproject(), encoding="utf-8")
     (context / ".dockerignore").write_text("pip.conf\n", encoding="utf-8")
     return pip_secrets(context)

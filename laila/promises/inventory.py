@@ -61,6 +61,9 @@ class Inventory:
     listens_on_loopback: bool = False
     warnings: tuple[str, ...] = ()
     """What the node says about variables that look like misspelled settings."""
+    version: str = ""
+    fingerprint: str = ""
+    """That of the node's package. Unlike the version, it shows uncommitted changes, and ignores other commits."""
 
 
 @dataclass(frozen=True, slots=True)

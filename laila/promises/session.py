@@ -41,7 +41,9 @@ from laila.promises.summary import summarize
 from laila.promises.thresholds import LailaThresholds
 from laila.system.concurrency import in_parallel, wait_until
 from laila.system.display import terminal
+from laila.system.files.shipped import PACKAGE, fingerprint_of
 from laila.system.tables import build
+from laila.version import full_version
 
 T = TypeVar("T")
 UNSAFE = "the volume is UNSAFE, and stores refuse to work on it"
@@ -106,7 +108,7 @@ class LailaSession(SystemSession):
             answer = self.clients[node].client.must(
                 "inventory", salt=salt, timeout=self.thresholds.ready_within
             )
-            return build(Inventory, answer, f"the inventory of {node}")
+            return build(Inventory, answer, f"the inventory of {node}", others=True)
 
         names_before = peer_names(self.topology)
         answers = self.each(ask)
@@ -216,7 +218,7 @@ class LailaSession(SystemSession):
             self.findings, self.names, self.history.events, bool(self.context.trial.judgements)
         )
         caveats = [f"A warning of {warning}" for warning in self._warnings()]
-        return replace(summary, caveat=". ".join(caveats))
+        return replace(summary, caveat=". ".join([*caveats, *self._other_builds()]))
 
     def causes(self) -> list[str]:
         hints = []
@@ -226,6 +228,20 @@ class LailaSession(SystemSession):
             *super().causes(),
             *dict.fromkeys(hints),
             *(f"a warning of {one}" for one in self._warnings()),
+            *self._other_builds(),
+        ]
+
+    def _other_builds(self) -> list[str]:
+        """Say which nodes do not run the installed package, as with an image from before an upgrade."""
+        installed = fingerprint_of([PACKAGE])
+        nodes: dict[str, list[str]] = {}
+        for node, inventory in inventories(self.topology).items():
+            if inventory.fingerprint not in ("", installed):
+                nodes.setdefault(inventory.version, []).append(node)
+        return [
+            f"The laila on {', '.join(names)} ({version}) has other code than the installed package "
+            f"({full_version()}). To check that one, build the nodes' image with `laila lab image node`"
+            for version, names in nodes.items()
         ]
 
     def _warnings(self) -> list[str]:

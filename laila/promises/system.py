@@ -56,11 +56,11 @@ from laila.promises.stand_ins import volume_storage
 from laila.promises.steps.large_values import MIN_STATE_MIB
 from laila.promises.thresholds import NETWORKED, SHARED, LailaThresholds
 from laila.promises.verdicts import ON_VOLUME, promises_of
-from laila.version import VERSION
+from laila.version import VERSION, full_version
 
 UID = 10001
 """The user of the node images."""
-PACKAGE = PackageSpec("laila", "laila.cli.main", ("version",), VERSION, f"laila-kit=={VERSION}")
+PACKAGE = PackageSpec("laila", "laila.cli.main", ("version",), full_version(), f"laila-kit=={VERSION}")
 STRANGER = "stranger"
 """The name of the extra node that has the wrong secret, and of that secret."""
 SMALL = "check-small"

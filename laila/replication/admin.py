@@ -24,6 +24,7 @@ from laila.errors import (
     NotLeader,
     QuorumLost,
     UnknownService,
+    UpgradeRequired,
 )
 from laila.replication import protocol, timeouts
 from laila.replication.addresses import (
@@ -50,6 +51,7 @@ _LOST = (
     "which gives up the writes that only the lost replicas had"
 )
 _STOPPED = "it stopped while it was read, as it does to replace a damaged table; see its log, and try again"
+_REPORTED = ("revision", "rows", "bytes", "free_bytes", "quarantined", "cannot_reach", "supported_level")
 Statuses = dict[str, Any]
 """By address, the status of a member, or the error in its place."""
 
@@ -91,7 +93,8 @@ class Admin:
 
         Returns:
             A JSON-serializable dictionary. `quorum` says whether there is a leader, and `ok` whether all members are
-            up to date, have all values, and reach each other. `replicas` has a row for each member.
+            up to date, have all values, and reach each other. `replicas` has a row for each member. `level` is the
+            store's compatibility level, and `mixed_versions` says whether the members run different versions.
 
         Raises:
             NotFound: All replicas answer, and none has a store.
@@ -122,8 +125,39 @@ class Admin:
             "revision": known["revision"],
             "quorum": quorum,
             "ok": ok,
+            "level": known.get("level"),
+            "mixed_versions": len({row["version"] for row in rows if row["version"]}) > 1,
             "replicas": rows,
         }
+
+    def finish_upgrade(self) -> tuple[int, int]:
+        """Let the store use the log entries and formats of its members' release. **It cannot be rolled back then.**
+
+        Returns:
+            The store's compatibility level before and after the call. They are equal if there was nothing to finish.
+
+        Raises:
+            UpgradeRequired: Some members still run an earlier release.
+            QuorumLost: A member does not answer, so its release is unknown.
+        """
+        leader = self._leader_status()
+        statuses = self._ask_members(GetStatus(ANY))
+        if silent := {address: str(one) for address, one in statuses.items() if isinstance(one, LailaError)}:
+            raise QuorumLost(
+                f"nothing was changed: {', '.join(silent)} did not answer; start each, or remove it from the store",
+                reasons=silent,
+            )
+        newest = max(statuses.values(), key=lambda status: status["supported_level"])
+        level = newest["supported_level"]
+        for address, status in statuses.items():
+            if status["supported_level"] < level:
+                raise UpgradeRequired(
+                    f"nothing was changed: {address} still runs laila {status['software']}; upgrade it to "
+                    f"{newest['software']} first"
+                )
+        if level > leader["level"]:
+            self._client.request(protocol.RaiseLevel(ANY, level))
+        return leader["level"], level
 
     def set_members(self, locations: Replicas, *, progress: Progress | None = None) -> Membership:
         """Make exactly these replicas the members, one change at a time, and return the new membership.
@@ -139,6 +173,7 @@ class Admin:
             QuorumLost: There is no quorum, or there would be none, or a new replica does not catch up.
             MixedReplicas: A replica belongs to another store.
             BadConfig: A location is invalid, or is listed twice.
+            UpgradeRequired: A replica runs a release that is too old for the store.
         """
         addresses = addresses_of(locations)
         report = progress or (lambda step: None)
@@ -148,7 +183,9 @@ class Admin:
         self._transport.prepare(addresses)
         statuses = self._ask_all(addresses, GetStatus(ANY), timeouts.ANSWER)
         self._introduce(statuses)
-        wanted = self._wanted(statuses, self.members())
+        leader = self._leader_status()
+        _require_level(statuses, leader["level"])
+        wanted = self._wanted(statuses, membership_from_wire(leader["members"]))
         best: tuple[int, ...] = ()
         while True:
             leader = self._leader_status()
@@ -355,9 +392,10 @@ class Admin:
             former = [one for one in status["former_members"] if one not in statuses]
             if refusal := status["refusal"] or self.former_store(former, given_up=restoring):
                 raise MixedReplicas(f"no new store is created on {address}, because {refusal}")
+        level = min(status["supported_level"] for status in statuses.values())
         first = min(statuses, key=lambda address: statuses[address]["id"])
         try:
-            request = protocol.Found(ANY, store, 0, _recorded(statuses, {}), revision_floor())
+            request = protocol.Found(ANY, store, 0, _recorded(statuses, {}), revision_floor(), level=level)
             self._transport.to_member(first, request, timeouts.ANSWER)
         except MixedReplicas:
             if not self._transport.to_member(first, GetStatus(ANY), timeouts.ANSWER)["store"]:
@@ -555,6 +593,18 @@ def _require_answers(statuses: Statuses, gone: set[str]) -> None:
         )
 
 
+def _require_level(statuses: Statuses, level: int) -> None:
+    for address, status in statuses.items():
+        if isinstance(status, dict) and status["supported_level"] < level:
+            raise UpgradeRequired(f"{address} cannot be a member: {_too_old(status, level)}")
+
+
+def _too_old(status: dict[str, Any], level: int) -> str:
+    return (
+        f"it runs laila {status['software']}, which lacks the store's compatibility level {level}; upgrade it"
+    )
+
+
 def _has_quorum(statuses: Statuses) -> bool:
     """Whether there is a leader that a majority answers. One that has lost it steps down only after a second."""
     for status in filter(_leads, statuses.values()):
@@ -627,22 +677,20 @@ def _next_change(current: Membership, wanted: dict[str, str]) -> tuple[str, Memb
 def _row(member: MemberInfo, status: Any, latest: dict[str, Any]) -> dict[str, Any]:
     """Describe one member, by its own status and the leader's."""
     row: dict[str, Any] = {"id": member.id, "address": member.address, "voter": member.voter, "leader": False}
-    row |= dict.fromkeys(("revision", "lag", "rows", "bytes", "free_bytes", "quarantined")) | {
-        "cannot_reach": {}
-    }
+    row |= dict.fromkeys((*_REPORTED, "lag", "version")) | {"cannot_reach": {}}
     seen_by_leader = latest.get("followers", {}).get(member.id, {})
     if not isinstance(status, dict):
         return row | {"state": UNREACHABLE, "error": str(status)}
     if status["store"] not in ("", latest["store"]):
         return row | {"state": FOREIGN, "error": "it belongs to another store"}
-    row |= {
-        name: status[name]
-        for name in ("revision", "rows", "bytes", "free_bytes", "quarantined", "cannot_reach")
-    }
+    row |= {name: status[name] for name in _REPORTED} | {"version": status["software"]}
     state = status["state"]
     error = status["reason"]
     lag = seen_by_leader.get("lag", status["lag"])
-    if status["id"] != member.id:
+    if status["supported_level"] < latest.get("level", 1):
+        state = BEHIND
+        error = _too_old(status, latest["level"])
+    elif status["id"] != member.id:
         state = BLANK if state == BLANK else REBUILDING
         error = _LOST
     elif not member.voter:

@@ -20,6 +20,7 @@ from msgspec import Meta
 
 from laila.errors import BadValue
 from laila.system.name_rules import is_name
+from laila.version import LEVEL
 
 FILE = b"/"
 FILE_SUFFIX = ".maif"
@@ -167,12 +168,14 @@ class Expire(Record, frozen=True, tag=2):
 class Adjust(Record, frozen=True, tag=3):
     """Raise the store's revision to at least this one, and record the `clock_error` of the table's header.
 
-    `begins_history` says that the store is new, or may have lost writes.
+    `begins_history` says that the store is new, or may have lost writes. The store's compatibility level rises to
+    at least `level`.
     """
 
     revision: Revision = 0
     clock_error: Seconds | None = None
     begins_history: bool = False
+    level: Count = 1
 
 
 Command = Commit | Expire | Adjust
@@ -196,9 +199,19 @@ class Result(NamedTuple):
     deleted: int = 0
 
 
+def command_in(data: bytes) -> Command | None:
+    """Return the command in the data of a log entry, if it has one. Raises ValueError if it needs a later release."""
+    if not data:
+        return None
+    command = decode_command(data)
+    if type(command) is Adjust and command.level > LEVEL:
+        raise ValueError(f"a log entry raises the store to the compatibility level {command.level}")
+    return command
+
+
 def transaction_in(data: bytes) -> Transaction | None:
     """Return the transaction in the data of a log entry, if it has one."""
-    command = decode_command(data) if data else None
+    command = command_in(data)
     return command.transaction if isinstance(command, Commit) else None
 
 

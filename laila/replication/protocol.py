@@ -3,7 +3,8 @@
 Every request passes through `parse` where it arrives, also within one process. So a handler can trust the types and
 bounds of its fields, and checks only what depends on the member's state.
 
-Requests are msgspec records. Decoding one validates it, in less time than msgpack takes without any check.
+Requests are msgspec records. Decoding one validates it, in less time than msgpack takes without any check. A later
+release may add requests, and optional fields at their end (docs/internals/changing-formats.md).
 """
 
 from __future__ import annotations
@@ -16,8 +17,9 @@ import msgspec
 from msgspec import Meta
 
 from laila.codec import Buffer
-from laila.errors import BadValue
+from laila.errors import BadValue, InvalidRequest
 from laila.replication.commands import (
+    Commit,
     Count,
     Digest,
     Key,
@@ -29,13 +31,14 @@ from laila.replication.commands import (
     Token,
     Transaction,
     check_transaction,
+    command_in,
     pack,
-    transaction_in,
     unpack,
 )
 from laila.replication.raft.messages import MAX_MEMBERS, Address, AppendRequest, Id, Membership, Message
 from laila.system.files.extents import Extent
 from laila.system.keyring import Role
+from laila.system.records import without_defaults
 
 ANY = ""
 """In place of a store's id: whichever store the member belongs to."""
@@ -62,6 +65,10 @@ class Request(Record, frozen=True):
 
     def check(self) -> None:
         """Check what the types cannot express. Raises BadValue."""
+
+    def required_level(self) -> int:
+        """Return the level that a store must have before a member serves this request."""
+        return 1
 
 
 class Missing(Enum):
@@ -264,8 +271,8 @@ class Write(WriteRequest, frozen=True, tag="write"):
 # -- between members, and for operators --
 
 
-class Sender(Record, frozen=True):
-    """What a member tells the others about itself.
+class Sender(Record, frozen=True, forbid_unknown_fields=False):
+    """What a member tells the others about itself. It only informs, so the fields of a later release are ignored.
 
     Attributes:
         address: Its address in its membership.
@@ -275,6 +282,7 @@ class Sender(Record, frozen=True):
         hash: That of its table, at the index `applied`.
         behind: Whether it has not caught up, or its disk hangs.
         stuck: Whether it cannot catch up, because its disk is full.
+        level: The highest compatibility level that its release supports.
     """
 
     store: Id
@@ -291,6 +299,7 @@ class Sender(Record, frozen=True):
     hash: Annotated[int, Meta(ge=-1 << 63, le=(1 << 63) - 1)]
     behind: bool
     stuck: bool
+    level: Count
 
 
 class Delivered(NamedTuple):
@@ -311,8 +320,8 @@ class Deliver(Request, frozen=True, tag="messages"):
             for entry in message.entries if type(message) is AppendRequest else ():
                 if entry.membership is not None:
                     _check_members(entry.membership)
-                if transaction := transaction_in(entry.data):
-                    check_transaction(transaction, entry.values)
+                if isinstance(command := command_in(entry.data), Commit):
+                    check_transaction(command.transaction, entry.values)
 
 
 class Fetch(Request, frozen=True, tag="fetch"):
@@ -364,6 +373,12 @@ class SkipTo(Request, frozen=True, tag="skip_to"):
     begins_history: bool = False
 
 
+class RaiseLevel(Request, frozen=True, tag="raise_level"):
+    """Finishes an upgrade: appends an `Adjust` with this level, if every member supports it."""
+
+    level: Count
+
+
 class HandOver(Request, frozen=True, tag="hand_over"):
     pass
 
@@ -386,6 +401,7 @@ class Found(Request, frozen=True, tag="found"):
     members: Membership
     revision: Revision
     time: Seconds | None = None
+    level: Count = 1
 
     def check(self) -> None:
         _check_members(self.members)
@@ -405,7 +421,7 @@ REQUESTS: tuple[type[Request], ...] = (
     View, GetStatus, Get, Scan, Labelled, Barrier, Totals, NextChange, Changes, AwaitRow, LabelChanges, AwaitLabels,
     Download, Check, Repair, OpenSnapshot, SnapshotPage, CloseSnapshot, GetForUpdate, Upload, Spread, Write, Deliver,
     Fetch, Pull, Inspect, GetValue, GetHash, Scrub, Verify, Rebuild, SkipTo, HandOver, Reconfigure, Introduce, Found,
-    Reset, Intent, Release,
+    Reset, Intent, Release, RaiseLevel,
 )  # fmt: skip
 _decode = msgspec.msgpack.Decoder[Request](Union[REQUESTS]).decode  # noqa: UP007  # `|` takes no tuple
 _decode_delivered = msgspec.msgpack.Decoder(Delivered).decode
@@ -421,9 +437,7 @@ def parse(data: Buffer) -> Request:
     except BadValue:
         raise
     except (msgspec.DecodeError, ValueError) as error:
-        raise BadValue(
-            f"this is not a valid request to a replica: {error!s:.200}; see docs/reference/replica-service.md"
-        ) from None
+        raise InvalidRequest.to("a replica", f"{error!s:.200}") from None
     return request
 
 
@@ -435,6 +449,8 @@ def validated(request: object) -> Request:
 def encoded(request: object) -> bytes:
     """Encode a request. Raises BadValue."""
     try:
+        if isinstance(request, Request) and request.__struct_defaults__:
+            return pack(without_defaults(request))
         return pack(request)
     except (ValueError, TypeError, OverflowError) as error:
         raise BadValue(f"this is not a valid request to a replica: {error}") from None

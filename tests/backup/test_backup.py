@@ -6,7 +6,6 @@ import contextlib
 import hashlib
 import io
 import json
-import lzma
 import shutil
 import struct
 from collections.abc import Callable, Iterator
@@ -22,11 +21,11 @@ from laila.backup import restore as restoring
 from laila.backup.archive import BackupReader, VerifiedBackup, no_progress
 from laila.backup.dump import Dump
 from laila.backup.restore import restore_backup
-from laila.backup.table_site import ReplicaSite, TableSite
+from laila.backup.table_site import ReplicaSite
 from laila.backup.tally import RestoreReport
 from laila.codec import Buffer
 from laila.errors import ConditionFailed, Corrupt, LailaError, QuorumLost, UntrustedSigner
-from laila.pools import Pool, SqlitePool
+from laila.pools import Pool
 from laila.system.identity import Identity
 from laila.system.keyring import Keyring
 from tests.stores.replicated.support import NEW_SECRET, OLD_SECRET, Cluster, artifact
@@ -108,35 +107,6 @@ def test_revisions_do_not_repeat_after_a_restore(old: Program, opened: Open) -> 
     assert int(old.pool.get_versioned("key")[1]) > int(lost.pool.get_versioned("token")[1])
 
 
-@pytest.mark.parametrize("target", ["store", "pool"])
-def test_a_backup_of_the_paxos_engine_is_restored(opened: Open, tmp_path: Path, target: str) -> None:
-    """Its entries have another header, a preview beside each large one, and a hash in place of a long key."""
-    backup = verified(lzma.decompress(Path(__file__).with_name("paxos.backup.xz").read_bytes()))
-    with contextlib.ExitStack() as stack:
-        if target == "store":
-            (new := opened("new")).restore(backup)
-            assert (new.store.names(), new.store.load("plan").texts) == (["plan"], ["first", "second"])
-            pool: Pool = new.pool
-        else:
-            pool = stack.enter_context(SqlitePool(tmp_path / "pool"))
-            trust = TrustSet(secret=OLD_SECRET)
-            restore_backup(TableSite(pool.table, pool, trust, Keyring([OLD_SECRET])), backup, trust)
-            with laila.SharedArtifactStore(pool, secret=OLD_SECRET) as store:
-                assert store.load("plan").texts == ["first", "second"]
-        assert_paxos_entries(pool)
-        backup = verified(new.dump()) if target == "store" else backup
-    (again := opened("again")).restore(backup)
-    assert_paxos_entries(again.pool)
-
-
-def assert_paxos_entries(pool: Pool) -> None:
-    names = ["counter", "counter@evolution=0", "session", "large"]
-    assert laila.remember(names, pool=pool).data == [1, 0, "token", bytes(3 << 19)]
-    assert (pool["k" * 600], load_checkpoint(pool)) == ("long key", [7, 8])
-    (session,) = pool.keys(prefix="session")
-    assert session.expires.year == 2122
-
-
 @pytest.mark.real
 def test_a_backup_is_one_revision_although_the_store_changes(tmp_path: Path, opened: Open) -> None:
     def advance(*_: object) -> None:
@@ -195,7 +165,7 @@ def test_many_entries_take_few_writes(opened: Open) -> None:
 
 
 def test_text_that_a_trusted_program_has_saved_is_no_summary(old: Program, tmp_path: Path) -> None:
-    start = b"laila backup 1\n"
+    start = b"laila backup 2\n"
     summary = {
         "store": "any",
         "signer": old.store.load("plan").signer,

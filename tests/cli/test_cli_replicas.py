@@ -84,7 +84,7 @@ def test_status_when_all_is_well(trio: Trio) -> None:
     text = trio.run("status", at=trio.where[:1])  # one replica names the others
     assert text.startswith("3 of 3 replicas are ok; the store has a quorum")
     head, *rows = cells(text)
-    assert head == ["REPLICA", "STATE", "ROLE", "ROWS", "LAG", "SIZE", "FREE", "QUARANTINED"]
+    assert head == ["REPLICA", "STATE", "ROLE", "ROWS", "LAG", "SIZE", "FREE", "QUARANTINED", "VERSION"]
     assert [row[:2] for row in rows] == [[where, "ok"] for where in trio.where]
     assert sorted(row[2] for row in rows) == ["follower", "follower", "leader"]
     found = trio.json("status")

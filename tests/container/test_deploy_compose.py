@@ -12,10 +12,13 @@ import urllib.request
 import uuid
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 import yaml
 
+from tests.compatibility import next_release
+from tests.compatibility.upgrade_drill import run_drill
 from tests.coordination.storages import new_pool_at
 from tests.support import pages
 from tests.support.waiting import wait_until
@@ -36,7 +39,7 @@ SAVE = WITH_STORE.format('store.save("plan", artifact)')
 LOAD = WITH_STORE.format('store.load("plan").get_content_list()[0]["text"]')
 # A real build takes minutes, so tools/image applies the Dockerfile instruction in CHANGE to the tested image.
 BUILD = f"""#!/bin/sh -e
-container=$(docker create {IMAGE})
+container=$(docker create "${{SOURCE_IMAGE:-{IMAGE}}}")
 docker commit --change "LABEL test=$COMPOSE_PROJECT_NAME" --change "$CHANGE" "$container" "$LAILA_IMAGE"
 docker rm "$container"
 """
@@ -227,6 +230,47 @@ def test_a_bad_image_stops_one_node_and_is_rolled_back(operator: Operator, file:
         assert operator.replaced_since(before) == {"node1"}
     operator.follow("Roll back")
     assert operator.image() == image
+
+
+class ComposeDeployment:
+    """The runbooks of the page, for the upgrade drill."""
+
+    def __init__(self, operator: Operator) -> None:
+        self._operator = operator
+        self._next_image = next_release.build_image()
+        prepare_workers(operator, "replicated")
+        operator.run(f"docker compose up -d --wait && {GOOD_IMAGE} SOURCE_IMAGE={self._next_image}")
+        operator.follow("Upgrade")
+        shutil.copy(operator.checkout.parent / "session", operator.checkout.parent / "applications")
+
+    def python(self, *, is_next: bool) -> list[str]:
+        script = (
+            f"cd {self._operator.checkout} && source ../applications && "
+            f"LAILA_IMAGE={self._next_image if is_next else IMAGE} exec docker compose run --rm -T --no-deps "
+            '--entrypoint python3 app "$@"'
+        )
+        return ["bash", "-c", script, "bash"]
+
+    def upgrade(self) -> None:
+        self._operator.follow("Upgrade", 1)
+
+    def roll_back(self) -> None:
+        self._operator.follow("Roll back")
+
+    def finish(self) -> None:
+        self._operator.follow("Finish the upgrade")
+
+    def status(self) -> dict[str, Any]:
+        return dict(
+            json.loads(self._operator.run("docker compose exec -T node1 laila replicas status --json; true"))
+        )
+
+
+@pytest.mark.thorough
+def test_no_call_fails_during_an_upgrade_a_rollback_and_its_finish(
+    operator: Operator, tmp_path: Path
+) -> None:
+    run_drill(ComposeDeployment(operator), tmp_path)
 
 
 @pytest.mark.thorough

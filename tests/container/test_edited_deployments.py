@@ -25,6 +25,7 @@ from laila.promises import topologies
 from laila.promises.images import NODE
 from laila.system.authorities import credential
 from laila.system.keyring import Role
+from tests.compatibility import next_release
 from tests.support.effort import amount
 from tests.support.labs import lab
 
@@ -338,6 +339,19 @@ def test_a_node_that_does_not_start_gives_its_cause(edit: Edit, cause: str, tmp_
     code, output = check("replicated", edit, tmp_path)
     assert code == 2, output
     assert cause in " ".join(output.partition("UNKNOWN: ")[2].split())
+
+
+def test_a_check_says_which_nodes_do_not_run_the_installed_package(tmp_path: Path) -> None:
+    def edit(table: Table, directory: Path) -> None:
+        table["services"]["node2"]["image"] = next_release.build_image()
+
+    code, output = check(
+        "replicated", edit, tmp_path, "--faults", "none", "--workloads", "peering", promises=[]
+    )
+    assert code == 0, output
+    assert f"The laila on node2 ({next_release.NEXT_VERSION}) has other code than the installed" in " ".join(
+        output.split()
+    )
 
 
 def own_log_collector(table: Table, directory: Path) -> None:

@@ -3,6 +3,7 @@
 LAILA_TEST_KUBECONFIG       the cluster's kubeconfig; without it the tests are skipped, whatever KUBECONFIG says
 LAILA_TEST_IMAGE            the node image
 LAILA_TEST_PREVIOUS_IMAGE   the node image from which upgrades start
+LAILA_TEST_NEXT_IMAGE       the node image of an imagined next release
 
 The tests run side by side, each in namespaces of its own. Those that share a fixture need an `xdist_group`, and those
 that cordon a machine need the mark `CORDONS` of tests/support/scheduling.py.

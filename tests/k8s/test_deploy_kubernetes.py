@@ -81,6 +81,7 @@ class TestOneRelease:
         rotated = shell.run(SECRET)
         assert rotated != first
         shell.follow("Upgrade")
+        shell.follow("Roll back")
         shell.run("helm rollback laila 1 --wait")
         assert shell.run(SECRET) == rotated
 

@@ -40,11 +40,12 @@ def configure(nodes: Nodes, count: int = 3, *, initial: int = 3) -> list[Running
     """Return nodes whose default pool is replicated. None is started yet."""
     cluster = [nodes.node(f"n{number}") for number in range(count)]
     addresses = [node.address for node in cluster]
+    pool = f"laila://{','.join(addresses[:initial])}/store" if initial else "replicated:store"
     for node in cluster:
         node.flags = (
             *("--peers", ",".join(addresses)),
             *("--replicas", f"store={node.state}/replica"),
-            *("--pools", f"alpha=laila://{','.join(addresses[:initial])}/store"),
+            *("--pools", f"alpha={pool}"),
         )
     return cluster
 

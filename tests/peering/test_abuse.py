@@ -204,9 +204,9 @@ def test_half_a_frame_and_silence() -> None:
     [
         frame(FrameKind.REQUEST, 1, b"\xc1rubbish"),
         frame(FrameKind.REQUEST, 1, b"\x91" * 5000 + b"\xc0"),
-        frame(FrameKind.REQUEST, 1, b"\x94\x63\xc0\xc0\xc0"),
+        frame(FrameKind.REQUEST, 1, b"\x94\xc0\xc0\xc0\xc0"),
     ],
-    ids=["not msgpack", "deep nesting", "no such op"],
+    ids=["not msgpack", "deep nesting", "no op"],
 )
 @pytest.mark.linux
 def test_a_breach_ends_that_link_with_a_reason(breach: bytes) -> None:

@@ -92,7 +92,7 @@ def test_another_protocol_version_is_told_apart(
     """Both sides hear which versions the other one speaks."""
     with node("a") as (a, at_a), DefaultPolicy(name="future", limits=FAST) as future:
         misstate(monkeypatch, "future", first=first, last=last)
-        with pytest.raises(VersionMismatch, match=f"3 to 3.*{first} to {last}.*upgrade"):
+        with pytest.raises(VersionMismatch, match=f"4 to 4.*{first} to {last}.*upgrade"):
             future.communication.add_tcpip_peer("127.0.0.1", at_a.port, SECRET)
         wait_until(lambda: a.communication.stats.refused["VersionMismatch"] == 1)
         assert dict(a.peers) == {}

@@ -134,7 +134,7 @@ def test_damaged_and_hostile_records_are_listed_and_stay(tmp_path: Path) -> None
 def test_an_invalid_listing_from_a_peer_is_refused(answer: object) -> None:
     future = ListingFuture(KEYS, (), True)
     future.answered(pack(answer), ())
-    with pytest.raises(errors.ProtocolError, match="upgrade it"):
+    with pytest.raises(errors.ProtocolError, match="no valid details"):
         future.wait()
 
 

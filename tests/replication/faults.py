@@ -8,7 +8,7 @@ from pathlib import Path
 
 from laila.replication.protocol import ANY, HandOver, Reconfigure
 from laila.replication.raft.messages import MemberInfo
-from laila.system.files.format_file import REPLICA
+from laila.system.files.format_file import REPLICA_FORMATS
 from tests.replication.cluster import Cluster, Machine
 from tests.replication.programs import Programs
 
@@ -67,7 +67,7 @@ class Faults:
             machine.paused_until, machine.disk.failure, machine.disk.full = 0.0, None, ""
             machine.disk.hung_since = math.inf
             if (format_file := machine.disk.metadata / "format").exists():
-                format_file.write_text(f"{REPLICA}\n")  # only an operator can tell damage from a newer format
+                format_file.write_text(f"{REPLICA_FORMATS[0]}\n")  # an operator must rule out a newer one
             if machine is down:
                 machine.crash(power=False)
             else:

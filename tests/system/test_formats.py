@@ -175,10 +175,3 @@ def test_a_format_file_with_an_unreadable_block_names_the_way_out(
     with monkeypatch.context() as patch, pytest.raises(StorageError, match=r"\(EIO\).*remove it"):
         patch.setattr(os, "read", fail)
         file.check()
-
-
-def test_replicas_with_another_digest_are_refused_with_the_way_to_move_them(tmp_path: Path) -> None:
-    KINDS["replica"].open(path := tmp_path / "data").close()
-    (path / ".laila/format").write_text("replica 5")
-    with unchanged(path), pytest.raises(StorageError, match="back it up with the build that wrote it"):
-        KINDS["replica"].open(path)

@@ -6,6 +6,7 @@
 #
 #   LAILA_IMAGE_TAG       the tag of all built images (default: dev); set it to keep checkouts from sharing images
 #   LAILA_BUILD_OPTIONS   extra options for `docker build`, such as --no-cache
+#   LAILA_PROGRAM         the `laila` whose package goes into the images (default: that of this checkout)
 #   LAILA_SOURCE_URL      the source URL for the `source` label (default: the remote `origin`, if it uses https)
 
 TAG=${LAILA_IMAGE_TAG:-dev}
@@ -33,6 +34,7 @@ made_from() {
   sources=$({
     find "$@" tools/image tools/lib/images.sh -type f ! -name '*.py[co]' ! -path '*/__pycache__/*' -print0 | sort -z | xargs -0 sha256sum
     identity "$base"
+    echo "${LAILA_PROGRAM:-} ${REVISION:-}"
   } | sha256sum | cut -c1-16)
   [[ $(label "$IMAGE" "$MARK") != "$sources" ]] || { echo "$IMAGE"; exit; }
 }
@@ -60,7 +62,7 @@ source_url() {
 }
 
 # build_packaged BASE : builds an image whose recipe is part of the package.
-build_packaged() { LAILA_BASE_IMAGE=$1 run_build "$1" .venv/bin/laila lab image "$NAME" --; }
+build_packaged() { LAILA_BASE_IMAGE=$1 run_build "$1" "${LAILA_PROGRAM:-.venv/bin/laila}" lab image "$NAME" --; }
 
 # build BASE ARGUMENT... : runs `docker build` with this machine's proxy settings.
 build() {

@@ -24,8 +24,8 @@ from pathlib import Path, PurePosixPath
 from typing import Any
 
 from laila.cli.output import address_of
-from laila.cli.secret.report import TOO_OLD, SecretReport, node_report
-from laila.errors import BadConfig, DeadlineExceeded, ProtocolError, Unreachable, VersionMismatch
+from laila.cli.secret.report import SecretReport, node_report
+from laila.errors import BadConfig, DeadlineExceeded, ProtocolError, Unreachable
 from laila.system import ssh
 from laila.system.files.durable_files import fsync, reported
 from laila.system.line_channel import run_to_end
@@ -76,10 +76,6 @@ def _failure(text: str, hide: Sequence[str]) -> Unreachable:
 def _remote_report(run: Callable[..., str], *arguments: str) -> SecretReport:
     try:
         report: SecretReport = json.loads(run(*arguments).splitlines()[-1])  # a wrapper may print too
-    except Unreachable as error:
-        if "invalid choice: 'status'" in str(error):
-            raise VersionMismatch(TOO_OLD) from None
-        raise
     except (ValueError, IndexError):
         raise ProtocolError("`laila secret status` printed no report there") from None
     return report

@@ -12,11 +12,10 @@ from pathlib import Path
 from typing import Any
 
 from laila.cli.status import get
-from laila.errors import BadConfig, ProtocolError, VersionMismatch
+from laila.errors import BadConfig, ProtocolError
 from laila.node.settings import ListenAddress
 from laila.system.keyring import ReloadingKeyring, file_versions
 
-TOO_OLD = "its version of laila cannot reload the secret; upgrade it first"
 SecretReport = dict[str, Any]
 
 
@@ -27,8 +26,6 @@ def fingerprints(secrets: Iterable[str]) -> list[str]:
 def node_report(address: ListenAddress, timeout: float) -> SecretReport:
     """Return `/secret.json` with the `fingerprints` of the loaded secrets, or None if the files have changed since."""
     response = get(address, "/secret.json", timeout=timeout)
-    if response.status == 404:
-        raise VersionMismatch(TOO_OLD)
     report = response.json() if response.status == 200 else None
     if not isinstance(report, dict) or "versions" not in report:
         raise ProtocolError(f"the status port {address} answered {response.status}, and no report; try again")

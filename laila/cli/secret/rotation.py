@@ -28,7 +28,6 @@ from laila.errors import (
     LailaError,
     StorageError,
     Unreachable,
-    VersionMismatch,
 )
 from laila.system.authorities import credential
 from laila.system.files.durable_files import fsync, reported
@@ -258,8 +257,6 @@ class SecretRotation:
                 report = answer.result()
             except BadConfig:
                 raise
-            except VersionMismatch as error:
-                problems.append(f"{node}: {error}")
             except LailaError as error:
                 down[node] = f"{node}: {error}"
             else:

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 from laila.errors import (
     Busy,
     DeadlineExceeded,
+    InvalidRequest,
     LailaError,
     LimitExceeded,
     ProtocolError,
@@ -238,7 +239,7 @@ def _offered_call(body: wire.IncomingBody) -> Call | None:
     """Return the call that a request's body belongs to, as far as its offer tells."""
     try:
         return unpack_preview(body.envelope)
-    except ProtocolError:  # if the whole envelope is invalid too, that is raised when the request is handled
+    except (ProtocolError, InvalidRequest):  # that is raised again when the whole request is handled
         return None
 
 

@@ -296,10 +296,7 @@ class ListingFuture(CallFuture):
 
     def _to_data(self, value: Any) -> Any:
         if type(value) is not list or not all(map(is_row, value)):
-            raise ProtocolError(
-                "the other side's answer to keys has no valid details; if it runs an older laila, upgrade it, or list "
-                "only the ids: keys() without a prefix, or `laila ls --ids`"
-            )
+            raise ProtocolError("the other side's answer to keys has no valid details")
         return listing(value)
 
 

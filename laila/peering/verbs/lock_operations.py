@@ -8,9 +8,10 @@ from typing import TYPE_CHECKING, Annotated, Any, cast
 import msgspec
 
 from laila.coordination.lock_queue import MAX_CALLS, NAMED_LOCKS, LockAnswers, LockCall
-from laila.errors import BadConfig, BadValue, LailaError
+from laila.errors import BadConfig, InvalidRequest, LailaError
 from laila.peering.verbs.long_poll import MAX_HOLD, LongPoll
 from laila.peering.verbs.table_operations import TableRequest
+from laila.system.records import without_defaults
 
 if TYPE_CHECKING:
     from laila.coordination.table import DirectTable, Table
@@ -20,7 +21,9 @@ _Calls = Annotated[list[LockCall], msgspec.Meta(min_length=1, max_length=MAX_CAL
 
 
 def lock_request(pool: str, calls: Sequence[LockCall], *, several_nodes: bool) -> TableRequest:
-    return TableRequest("locks", pool, calls=_plain(calls), several_nodes=several_nodes)
+    return TableRequest(
+        "locks", pool, calls=_plain(list(map(without_defaults, calls))), several_nodes=several_nodes
+    )
 
 
 class LockPoll(LongPoll):
@@ -30,9 +33,7 @@ class LockPoll(LongPoll):
         try:
             self._calls: list[LockCall] = msgspec.convert(request.calls, _Calls, builtin_types=[bytes])
         except msgspec.ValidationError as error:
-            raise BadValue(
-                f"these are not valid calls on locks: {error}; see docs/reference/wire.md"
-            ) from None
+            raise InvalidRequest.to("the locks of a table", f"{error!s:.200}") from None
         super().__init__(min(max(call.wait for call in self._calls), MAX_HOLD))
         self._request = request
 

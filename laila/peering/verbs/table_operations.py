@@ -6,10 +6,10 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 from laila.codec import Buffer
-from laila.errors import AccessDenied, BadValue, LailaError
+from laila.errors import AccessDenied, InvalidRequest, LailaError
 from laila.peering.verbs.long_poll import MAX_HOLD
 from laila.peering.verbs.repeated_read import RepeatedRead
-from laila.peering.wire.messages import ServiceAnswer
+from laila.peering.wire.messages import ServiceAnswer, refuse_unknown_fields
 from laila.pools.ids import is_entry, split_application_entry
 
 if TYPE_CHECKING:
@@ -25,7 +25,7 @@ MAX_FIELD = 1024
 MAX_OTHER_NODES = 8
 """The most nodes in a `PoolOffer`. Its client keeps a link to each."""
 _WRITES = ("put", "delete")
-_KEY_COUNTS = {
+OPERATIONS = {
     "offer": 0,
     "info": 0,
     "stored_info": 0,
@@ -38,8 +38,11 @@ _KEY_COUNTS = {
     "put": 1,
     "delete": 1,
     "wait": 1,
+    "get": None,
+    "summaries": None,
+    "status_bytes": None,
 }
-_BATCHES = ("get", "summaries", "status_bytes")
+"""How many keys each operation takes. None means up to `MAX_KEYS`."""
 
 
 class PoolOffer(NamedTuple):
@@ -78,12 +81,17 @@ class TableRequest(NamedTuple):
     """For "wait": as in `Table.wait`."""
 
     def to_wire(self) -> dict[str, Any]:
-        return self._asdict() | {"keys": list(self.keys), "calls": list(self.calls)}
+        """Return the fields that do not have their defaults, so that an older node need not know the others."""
+        fields = self._asdict() | {"keys": list(self.keys), "calls": list(self.calls)}
+        return {
+            name: value for name, value in fields.items() if name not in _DEFAULTS or value != _DEFAULTS[name]
+        }
 
     @classmethod
     def from_wire(cls, fields: Any, buffers: Sequence[Buffer]) -> TableRequest:
-        """Return a peer's request. Raises BadValue."""
-        match fields:
+        """Return a peer's request. Raises InvalidRequest."""
+        refuse_unknown_fields(TABLE_SERVICE, fields, _FIELDS)
+        match _DEFAULTS | fields if type(fields) is dict else None:
             case {
                 "do": str(do),
                 "pool": str(pool),
@@ -93,8 +101,12 @@ class TableRequest(NamedTuple):
                 "limit": None | int() as limit,
                 "seconds": float(seconds),
                 "calls": list(calls),
+                "several_nodes": bool(several_nodes),
+                "patient": bool(patient),
             } if (
-                (len(keys) <= MAX_KEYS if do in _BATCHES else len(keys) == _KEY_COUNTS.get(do))
+                do in OPERATIONS
+                and OPERATIONS[do] in (None, len(keys))
+                and len(keys) <= MAX_KEYS
                 and all(type(key) is str for key in keys)
                 and max(map(len, (pool, version or "", summary, *keys))) <= MAX_FIELD
                 and len(buffers) <= (do == "put")
@@ -102,12 +114,10 @@ class TableRequest(NamedTuple):
                 and seconds >= 0
                 and (do == "locks" or not calls)
             ):
-                several_nodes = fields.get("several_nodes") is True
-                patient = fields.get("patient") is True
                 seconds = min(seconds, MAX_HOLD)
                 return cls(do, pool, keys, version, summary, limit, seconds, calls, several_nodes, patient)
-        raise BadValue(
-            f"this is not a valid request to the service {TABLE_SERVICE}; see docs/reference/wire.md"
+        raise InvalidRequest.to(
+            f"the service {TABLE_SERVICE}", "its operation is unknown, or its fields do not fit that"
         )
 
     @property
@@ -151,6 +161,10 @@ class TableRequest(NamedTuple):
             case "delete":
                 result = table.delete(self.keys[0], self.version or "")
         return ServiceAnswer({"result": result}, values)
+
+
+_FIELDS = frozenset(TableRequest._fields)
+_DEFAULTS = TableRequest._field_defaults | {"keys": [], "calls": []}
 
 
 class TableWait(RepeatedRead):

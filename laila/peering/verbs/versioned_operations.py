@@ -17,12 +17,20 @@ from laila.errors import (
     BadValue,
     Closed,
     ConditionFailed,
+    InvalidRequest,
     ProtocolError,
 )
 from laila.peering.verbs.long_poll import MAX_HOLD
 from laila.peering.verbs.pool_operations import may_block
 from laila.peering.verbs.repeated_read import Reading, RepeatedRead
-from laila.peering.wire.messages import MEMORIZE, Opcode, ServiceAnswer, arguments_of, split_records
+from laila.peering.wire.messages import (
+    MEMORIZE,
+    Opcode,
+    ServiceAnswer,
+    arguments_of,
+    refuse_unknown_fields,
+    split_records,
+)
 from laila.pools.backend import Transactional
 from laila.pools.ids import resolve_global_id, resolve_ids, split_reference
 from laila.pools.operations import forget_if, outcome_unknown, require_found, store_if
@@ -44,6 +52,21 @@ FORGET = "forget"
 WAITS = (WAIT, NEXT, PREFIX)
 MAX_VERSION_LENGTH = 1024
 MAX_CURSOR = 1 << 18
+_FIELDS = frozenset(
+    (
+        "do",
+        "pool",
+        "key",
+        "version",
+        "seconds",
+        "conditions",
+        "items",
+        "keys",
+        "missing_ok",
+        "cursor",
+        "values",
+    )
+)
 
 
 class VersionedRequest(NamedTuple):
@@ -112,6 +135,7 @@ class VersionedRequest(NamedTuple):
     @classmethod
     def from_wire(cls, fields: Any, buffers: Sequence[Buffer]) -> tuple[VersionedRequest, str | None]:
         """Return a peer's request and the name of its pool. Raises BadValue."""
+        refuse_unknown_fields(SERVICE, fields, _FIELDS)
         match fields:
             case {
                 "do": "read" | "wait" | "next" | "prefix" as do,
@@ -144,7 +168,9 @@ class VersionedRequest(NamedTuple):
                     keys, records = arguments_of(MEMORIZE, items, buffers)
                     if conditions and conditions.keys() <= set(keys):
                         return cls.write(conditions, list(zip(keys, records, strict=True))).checked(), pool
-        raise BadValue(f"this is not a valid request to the service {SERVICE}; see docs/reference/wire.md")
+        raise InvalidRequest.to(
+            f"the service {SERVICE}", "its operation is unknown, or its fields do not fit that"
+        )
 
     def checked(self) -> VersionedRequest:
         """Return this request. Raises BadValue if its key or version cannot be used."""

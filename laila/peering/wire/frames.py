@@ -82,7 +82,7 @@ class Flag(IntFlag):
     PROGRESS = 8
     """Marks a PONG that answers no PING, but reports progress."""
     PROOFS = 16
-    """Marks a PONG that answers no PING, but proves secrets. Earlier builds ignore it."""
+    """Marks a PONG that answers no PING, but proves secrets."""
 
 
 def frame(kind: int, request_id: int, payload: bytes = b"", flags: int = 0) -> bytes:

@@ -18,11 +18,12 @@ import msgpack
 from laila import errors
 from laila.codec import Buffer, Encoded
 from laila.codec.msgpack_head import prove
-from laila.errors import BadValue, LailaError, ProtocolError, RemoteError
+from laila.errors import BadValue, InvalidRequest, LailaError, ProtocolError, RemoteError, UpgradeRequired
+from laila.version import LEVEL, full_version
 
 # The range of protocol versions that this build speaks. Two nodes connect only if their ranges overlap.
-VERSION_FIRST = 3
-VERSION_LAST = 3
+VERSION_FIRST = 4
+VERSION_LAST = 4
 
 MAX_BATCH_ITEMS = 4096
 MAX_BATCH_POOL = 255
@@ -75,10 +76,12 @@ class Hello(NamedTuple):
     instance: str
     listen: str = ""
     software: str = ""
+    """The sender's `full_version`."""
     first: int = VERSION_FIRST
     last: int = VERSION_LAST
     max_requests: int = 1024
     max_body: int = 0
+    level: int = LEVEL
     delegation: bytes = b""
     """If the sender acts for another key, the proof of that; see `Identity.delegation`."""
 
@@ -120,6 +123,7 @@ def pack_hello(hello: Hello) -> bytes:
             "software": hello.software[:100],
             "max_requests": hello.max_requests,
             "max_body": hello.max_body,
+            "level": hello.level,
             **({"delegation": hello.delegation} if hello.delegation else {}),
         }
     )
@@ -129,10 +133,10 @@ def unpack_hello(payload: bytes) -> Hello:
     """Read a hello. Raises ProtocolError. Unknown keys are ignored, so that later versions can add some."""
     value = unpack(payload)
     try:
-        value = {"listen": "", "software": "", **value}
+        value = {"listen": "", "software": "", "level": 0, **value}
         strings = [value[name] for name in ("id", "name", "instance", "listen", "software")]
         first, last = value["v"]
-        numbers = [first, last, value["max_requests"], value["max_body"]]
+        numbers = [first, last, value["max_requests"], value["max_body"], value["level"]]
     except (TypeError, KeyError, ValueError) as error:
         raise ProtocolError("the other side's hello is missing a field") from error
     delegation = value.get("delegation", b"")
@@ -170,14 +174,14 @@ def pack_call(op: int, pool: str | None, arguments: Any, route: list[Any] | None
 
 
 def unpack_call(envelope: bytes) -> Call:
-    """Read a request. Raises ProtocolError for anything that is not a request of this version."""
+    """Read a request. Raises InvalidRequest for one that a later release may send, and otherwise ProtocolError."""
     value = unpack(envelope)
-    if type(value) is not list or len(value) != 4:
+    if type(value) is not list or len(value) != 4 or type(value[0]) is not int:
         raise ProtocolError("the other side sent a request that cannot be read")
     code, pool, route, arguments = value
-    op = _OPS.get(code) if type(code) is int else None
+    op = _OPS.get(code)
     if op is None:
-        raise ProtocolError(f"the other side asked for operation {code!r}, which does not exist")
+        raise InvalidRequest.to("a node", f"the operation {code} is unknown")
     if pool is not None and type(pool) is not str:
         raise ProtocolError("the other side sent a pool name that is not a string")
     match route:
@@ -264,7 +268,7 @@ def pack_item(op: Opcode, pool: str | None, item: Any) -> bytes:
 
 
 def arguments_of(op: Opcode, arguments: Any, buffers: Sequence[Buffer]) -> Any:
-    """Return the validated arguments of a request. Raises ProtocolError.
+    """Return the validated arguments of a request. Raises InvalidRequest for surplus ones, or else ProtocolError.
 
     For REMEMBER and EXISTS they are the ids; for MEMORIZE, the ids and one record for each; for FORGET, the ids and
     whether to ignore missing ones; for KEYS, the prefix or None; and for INVOKE, the map for the service.
@@ -273,6 +277,7 @@ def arguments_of(op: Opcode, arguments: Any, buffers: Sequence[Buffer]) -> Any:
         return _ids(arguments)
     if op is MEMORIZE:
         if type(arguments) is not list or len(arguments) != 3:
+            _refuse_surplus(op, arguments, 3)
             raise ProtocolError("the other side sent entries that cannot be read")
         keys = _ids(arguments[0])
         records = join_records(arguments[1], arguments[2], buffers)
@@ -281,13 +286,28 @@ def arguments_of(op: Opcode, arguments: Any, buffers: Sequence[Buffer]) -> Any:
         return keys, records
     if op is FORGET:
         if type(arguments) is not list or len(arguments) != 2 or type(arguments[1]) is not bool:
+            _refuse_surplus(op, arguments, 2)
             raise ProtocolError("the other side sent a forget that cannot be read")
         return _ids(arguments[0]), arguments[1]
     if op is INVOKE and (type(arguments) is not dict or not _STR_ONLY.issuperset(map(type, arguments))):
         raise ProtocolError("the other side sent a service request that is not a map with string keys")
     if op is KEYS and arguments is not None and type(arguments) is not str:
         raise ProtocolError("the other side sent a prefix that is not a string")
-    return arguments if op is INVOKE or op is KEYS else None
+    if op is INVOKE or op is KEYS:
+        return arguments
+    return None
+
+
+def _refuse_surplus(op: Opcode, arguments: Any, known: int) -> None:
+    if type(arguments) is list and len(arguments) > known:
+        raise InvalidRequest.to("a node", f"{op.name} has {len(arguments)} arguments instead of {known}")
+
+
+def refuse_unknown_fields(service: str, fields: Any, known: frozenset[str]) -> None:
+    """Raise InvalidRequest for a field that this release does not know. It may be a condition, so it is not ignored."""
+    if type(fields) is dict and not known.issuperset(fields):
+        name = next(name for name in fields if name not in known)
+        raise InvalidRequest.to(f"the service {service}", f"the field {name!r:.80} is unknown")
 
 
 def _ids(arguments: Any) -> list[str]:
@@ -351,11 +371,12 @@ _CLASSES = {
 
 
 def pack_error(error: BaseException) -> bytes:
-    """Encode an error as its class and fields. Anything but a LailaError is sent as a RemoteError."""
+    """Encode an error as its class, fields and base classes. Anything but a LailaError becomes a RemoteError."""
     if not isinstance(error, LailaError):
         error = RemoteError(f"{type(error).__name__}: {error}", kind=type(error).__name__)
     kept = {name: _shortened(value, _MAX_TEXT) for name, value in error.fields().items()}
-    return cast(bytes, msgpack.packb([type(error).__name__, kept], unicode_errors="replace"))
+    name, *bases = [kind.__name__ for kind in type(error).__mro__ if issubclass(kind, LailaError)]
+    return cast(bytes, msgpack.packb([name, kept, *bases[:-1]], unicode_errors="replace"))
 
 
 def _shortened(value: Any, length: int) -> Any:
@@ -366,14 +387,27 @@ def _shortened(value: Any, length: int) -> Any:
 
 
 def unpack_error(envelope: bytes) -> LailaError:
-    """Decode an error as its original class, or as RemoteError if the class is unknown or the data is invalid."""
+    """Decode an error as its class, or as its nearest base class that this release has, or else as RemoteError."""
     try:
-        code, fields = unpack(envelope)
-        kind = _CLASSES.get(code)
+        name, fields, *bases = unpack(envelope)
+        kind = next(filter(None, map(_CLASSES.get, [name, *bases])), None)
         if kind is None:
-            return RemoteError(str(fields.get("message", code))[:_MAX_TEXT], kind=str(code)[:200])
+            return RemoteError(str(fields.get("message", name))[:_MAX_TEXT], kind=str(name)[:200])
         if type(fields.get("message")) is not str:
             raise ProtocolError("an error without a message")
-        return kind(**{str(name): value for name, value in fields.items()})
+        known = ("message", *(kind.__init__.__kwdefaults__ or ()))  # a later release may send more
+        error = kind(**{field: fields[field] for field in known if field in fields})
+        if isinstance(error, InvalidRequest) and error.level not in (0, LEVEL):
+            return _upgrade_required(error)
+        return error
     except (ProtocolError, TypeError, ValueError, AttributeError):
         return RemoteError("the other node failed and its error cannot be read", kind="unreadable")
+
+
+def _upgrade_required(error: InvalidRequest) -> UpgradeRequired:
+    own = f"laila {full_version()}"
+    older = error.node if error.level < LEVEL else f"the program that runs {own}"
+    return UpgradeRequired(
+        f"{error.node} runs laila {error.version}, which does not support this request of {own} ({error.problem}); "
+        f"upgrade {older}"
+    )

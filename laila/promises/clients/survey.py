@@ -19,8 +19,10 @@ from laila.promises.clients.base import CLIENT_NAME
 from laila.promises.clients.own_node import node_processes
 from laila.promises.inventory import Inventory, PoolInventory, ReplicaInventory
 from laila.system.files.mounts import mount_of
+from laila.system.files.shipped import PACKAGE, fingerprint_of
 from laila.system.keyring import ReloadingKeyring
 from laila.system.servers.server_address import quoted
+from laila.version import full_version
 
 
 def take_inventory(salt: str) -> Inventory:
@@ -30,6 +32,8 @@ def take_inventory(salt: str) -> Inventory:
     message = f"laila lab inventory\0{salt}".encode()
     return Inventory(
         name=config.name,
+        version=full_version(),
+        fingerprint=fingerprint_of([PACKAGE]),
         secret_file=str(config.secret_file.absolute()),
         listens_on_loopback=config.listen.host in ("127.0.0.1", "::1", "localhost"),
         denied=_denied(config),

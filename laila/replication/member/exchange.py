@@ -43,6 +43,7 @@ from laila.replication.raft.messages import (
     VoteResponse,
 )
 from laila.replication.storage.directory import Directory
+from laila.version import LEVEL
 
 _RESPONSES = (AppendResponse, HeartbeatResponse, VoteResponse)
 _FROM_LEADER = (Heartbeat, AppendRequest)
@@ -209,6 +210,7 @@ class Exchange:
         return Sender(
             identity.store, identity.epoch, identity.member, address, host.advertised, host.node, self.free_bytes,
             host.wall(), log.commit, log.last, self._agreement.applied, self._agreement.hash, self.behind, self.stuck,
+            LEVEL,
         )  # fmt: skip
 
     def _deliver(self, sender: Sender, messages: Sequence[Message]) -> bool:

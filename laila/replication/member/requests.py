@@ -12,7 +12,16 @@ from typing import Any
 
 import msgspec
 
-from laila.errors import AccessDenied, BadValue, Busy, HistoryCompacted, MixedReplicas, NotFound, NotLeader
+from laila.errors import (
+    AccessDenied,
+    BadValue,
+    Busy,
+    HistoryCompacted,
+    MixedReplicas,
+    NotFound,
+    NotLeader,
+    UpgradeRequired,
+)
 from laila.replication import protocol, timeouts
 from laila.replication.addresses import check_member_address
 from laila.replication.commands import (
@@ -41,6 +50,7 @@ from laila.replication.storage.snapshots import Snapshot, snapshot_ended
 from laila.replication.storage.table import PAGE_BYTES, ROW_OVERHEAD, Reader, TableDamaged, size_of
 from laila.replication.storage.values import Values
 from laila.system.keyring import Role
+from laila.version import LEVEL
 
 # Each limit is for one role, so that readers can starve neither writers nor members.
 MAX_TASKS = 64
@@ -91,6 +101,11 @@ class Requests:
             raise MixedReplicas(f"it belongs to another store ({own[:8]})" if own else "it is blank")
         if type(request) in _TRANSFERS and self._member.disk.hangs:
             raise NotLeader(f"the disk of {self._member.directory.root} does not respond")
+        if request.required_level() > self._table.header.level:
+            raise UpgradeRequired(
+                f"this request needs the compatibility level {request.required_level()}, and the store has "
+                f"{self._table.header.level}; upgrade all members, and run `laila replicas finish-upgrade`"
+            )
         task = self._handlers[type(request)](reply, request)
         if task is not None:
             self._start(task, reply, (role, type(request) in _POLLS))
@@ -535,7 +550,10 @@ class Requests:
         return await self._tasks.until(is_due, min(request.seconds, timeouts.LONG_POLL))
 
     def _skip_to(self, reply: Reply, request: protocol.SkipTo) -> None:
-        self._member.lead().skip_to(reply, request.revision, begins_history=request.begins_history)
+        self._member.lead().adjust(reply, Adjust(request.revision, begins_history=request.begins_history))
+
+    def _raise_level(self, reply: Reply, request: protocol.RaiseLevel) -> None:
+        self._member.lead().adjust(reply, Adjust(level=request.level))
 
     def _reconfigure(self, reply: Reply, request: protocol.Reconfigure) -> None:
         self._check_addresses(member.address for member in request.members)
@@ -582,7 +600,10 @@ class Requests:
         self._member.exchange.excluded = ""
         self._member.exchange.superseded = False
         error = 0.0 if request.time is None else self._host.wall() - request.time
-        self._raft.found(membership, pack(Adjust(request.revision, bounded(error), begins_history=True)))
+        adjust = Adjust(
+            request.revision, bounded(error), begins_history=True, level=min(request.level, LEVEL)
+        )
+        self._raft.found(membership, pack(adjust))
         reply(None)
 
     def _reset(self, reply: Reply, request: protocol.Reset) -> None:

@@ -164,6 +164,7 @@ class StateMachine:
                 yield from self._expire(header.offset + index, command)
             else:
                 header.offset = max(header.offset, command.revision - index)
+                header.level = max(header.level, command.level)
                 if command.clock_error is not None:
                     header.clock_error = command.clock_error
                 if command.begins_history:

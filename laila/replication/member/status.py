@@ -10,6 +10,7 @@ from laila.replication.member.host import Host
 from laila.replication.member.member import Member
 from laila.replication.states import BEHIND, BLANK, NO_QUORUM, OK, REBUILDING, REMOVED
 from laila.replication.storage import former_members
+from laila.version import LEVEL, full_version
 
 
 def view_of(member: Member, host: Host, version: tuple[Any, ...] = ()) -> dict[str, Any]:
@@ -52,6 +53,9 @@ def status_of(member: Member, host: Host) -> dict[str, Any]:
     return view_of(member, host) | {
         "state": state,
         "reason": reason,
+        "software": full_version(),
+        "level": header.level,
+        "supported_level": LEVEL,
         "time": latest_time,
         "earliest_time": earliest_time,
         "last_index": raft.log.last,

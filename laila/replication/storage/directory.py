@@ -34,7 +34,7 @@ from pathlib import Path
 import apsw
 
 from laila.errors import StorageError, UnsafeVolume
-from laila.replication.commands import FILE_SUFFIX
+from laila.replication.commands import FILE_SUFFIX, command_in
 from laila.replication.raft.core import HardState
 from laila.replication.raft.log import RaftLog
 from laila.replication.storage import pages, snapshots, table
@@ -51,7 +51,7 @@ from laila.system.files.durable_files import (
     sync_directory,
     try_flock,
 )
-from laila.system.files.format_file import REPLICA, SHARED, FormatFile, unknown_format
+from laila.system.files.format_file import REPLICA_FORMATS, SHARED, FormatFile
 from laila.system.files.reserve import Reserve, kept_free
 from laila.system.files.revalidation import SMB
 from laila.system.files.volume_verdict import VolumeGuard
@@ -109,7 +109,7 @@ class Directory:
         self._incoming = self._metadata / "incoming"
         self.values = Values(self._metadata / "values", self._incoming, self.quarantine)
         self.files = PublishedFiles(root, self.values, self.quarantine)
-        self._format = FormatFile(root, self._metadata / "format", REPLICA, adopts=(SHARED,))
+        self._format = self._format_at(1)
         self._lock_path = self._metadata / "lock"
         self._subdirectories = self._metadata / "log", self.values.directory, self._incoming, self.quarantine
         self._volume = VolumeGuard(root)
@@ -154,8 +154,15 @@ class Directory:
     def require_format(self) -> None:
         """Raise StorageError if the directory has data in a format that this build does not know."""
         self._format.check(now=True)
-        if (self._metadata / "replica.json").exists():  # it states no format
-            raise unknown_format(str(self.root), b"replica 1", REPLICA, "")
+
+    def record_level(self, level: int) -> None:
+        """State the format of a level, before the table gets it. A release without that level then touches nothing."""
+        self._format_at(level).write(self._incoming)
+
+    def _format_at(self, level: int) -> FormatFile:
+        earlier = SHARED, *REPLICA_FORMATS[: level - 1]
+        path = self._metadata / "format"
+        return FormatFile(self.root, path, REPLICA_FORMATS[level - 1], earlier, REPLICA_FORMATS[level:])
 
     def stored_identity(self) -> Identity | None:
         try:
@@ -313,8 +320,15 @@ class Directory:
         return Storage(wal, opened, stored.state, raft_log)
 
     def _recover_log(self, wal: WriteAheadLog, header: Header) -> StoredLog:
-        stored = wal.read()
         applied = header.applied
+        try:
+            stored = wal.read()
+            for entry in stored.entries[max(0, applied.position - stored.base) :]:
+                command_in(entry.data)
+        except (
+            ValueError
+        ) as error:  # the checksums are right, so this is not damage, and no entry may be skipped
+            raise table.too_new(f"its log has an unknown entry ({error!s:.200})") from None
         if stored.base > applied.position:
             raise TableDamaged("it lacks entries that the log no longer has")
         if stored.damage:

@@ -12,18 +12,20 @@ import errno
 import struct
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
+from dataclasses import fields as fields_of
 from hashlib import blake2b
 from pathlib import Path
 from typing import Any
 
 import apsw
 
-from laila.errors import HistoryCompacted
+from laila.errors import HistoryCompacted, UpgradeRequired
 from laila.replication.commands import Row, pack, unpack
 from laila.replication.raft.log import Applied
 from laila.replication.raft.messages import membership_from_wire
 from laila.replication.storage import history, pages
 from laila.system.files.durable_files import sync_file
+from laila.version import LEVEL, full_version
 
 PAGE_BYTES = 2 << 20
 """The size at which an answer with many rows ends."""
@@ -95,6 +97,7 @@ class Header:
         totals: The number and the size of the rows, by the first byte of their keys.
         clock_error: The seconds by which the clock of the only voter was ahead when it became the only one.
         history_start: The revision at which the store was created, or last recovered.
+        level: The store's compatibility level. It uses no log entry and no format of a higher one.
     """
 
     applied: Applied = field(default_factory=Applied)
@@ -104,6 +107,7 @@ class Header:
     totals: dict[bytes, tuple[int, int]] = field(default_factory=dict)
     clock_error: float = 0.0
     history_start: int = 0
+    level: int = 1
 
     @property
     def revision(self) -> int:
@@ -124,12 +128,25 @@ class Header:
 
     def pack(self) -> bytes:
         numbers = self.offset, self.hash, self.session_floor
-        return pack((self.applied, *numbers, self.totals, self.clock_error, self.history_start))
+        return pack((self.applied, *numbers, self.totals, self.clock_error, self.history_start, self.level))
 
     @classmethod
     def unpack(cls, data: bytes) -> Header:
+        """Decode a header. Raises UpgradeRequired for one of a later release."""
         (*position, members), *others = unpack(data)
-        return cls(Applied._make((*position, membership_from_wire(members))), *others)
+        if len(others) >= len(fields_of(cls)):
+            raise too_new("its table has a header of another format")
+        header = cls(Applied._make((*position, membership_from_wire(members))), *others)
+        if header.level > LEVEL:
+            raise too_new(f"its compatibility level is {header.level}")
+        return header
+
+
+def too_new(evidence: str) -> UpgradeRequired:
+    return UpgradeRequired(
+        f"the store needs a later release than laila {full_version()}, because {evidence}; upgrade this node or "
+        "program, since a finished upgrade cannot be rolled back"
+    )
 
 
 def checksum_of(fields: object) -> int:

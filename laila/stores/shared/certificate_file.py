@@ -24,7 +24,7 @@ from laila.artifacts.trust import (
 from laila.errors import ArtifactError, UntrustedSigner
 from laila.stores.shared.store_directory import FORMAT, METADATA_DIR, SUFFIX, Fingerprint
 from laila.system.files.durable_files import make_directory, replace_durably, reported_unless_missing
-from laila.system.files.format_file import REPLICA, SHARED, FormatFile
+from laila.system.files.format_file import REPLICA_FORMATS, SHARED, FormatFile
 from laila.system.files.mounts import Disk
 from laila.system.files.revalidation import revalidate
 from laila.system.keyring import Keyring
@@ -72,7 +72,7 @@ def renew(directory: Path, secrets: Sequence[str]) -> Renewed:
     The signers of untrusted artifacts keep theirs, so that a later call with the right secret can still renew them.
     Only heads are read. It is safe to repeat this, and to do it while the artifacts are in use. Raises StorageError.
     """
-    FormatFile(directory, directory / FORMAT, SHARED, adopts=(REPLICA,)).check()
+    FormatFile(directory, directory / FORMAT, SHARED, adopts=REPLICA_FORMATS).check()
     certificates = CertificateFile(directory)
     trust = TrustSet(secret=Keyring(secrets))
     trust.learn(certificates.read())

@@ -17,9 +17,11 @@ from pathlib import Path
 
 from laila.errors import StorageError
 from laila.system.files.durable_files import closing, make_directory, replace_durably, reported
+from laila.version import LEVEL
 
 # The formats of this build. Shared stores and agents have one, because they may use the same directory.
-REPLICA = "replica 7"
+REPLICA_FORMATS = tuple(f"replica {6 + level}" for level in range(1, LEVEL + 1))
+"""The format of a replica at each compatibility level of its store, from the first."""
 SHARED = "shared 1"
 POOL = "pool 1"
 
@@ -36,13 +38,9 @@ def unknown_format(where: str, stated: bytes, known: str, record: str) -> Storag
             f"{record} is damaged. If no newer build of laila has used it, remove that, or else restore it"
         )
         return StorageError(f"{where} has an unknown format: {advice}", reason="EPROTO")
-    advice = "upgrade laila to the build that wrote it, or to a newer one"
-    if record:
-        advice += f"; if there was none, {record} is damaged"
-    if text == REPLICA:
+    advice = f"upgrade laila to the release that wrote it, or to a later one; if there was none, {record} is damaged"
+    if text in REPLICA_FORMATS:
         advice = "open it with ReplicatedStore, which also reads its log"
-    elif re.fullmatch("replica [1-6]", text) and known == REPLICA:
-        advice = "back it up with the build that wrote it, and run `laila backup restore` with this one"
     return StorageError(
         f"{where} has an unknown format: it is {text!r}, and this program needs {known!r}; {advice}",
         reason="EPROTO",
@@ -52,14 +50,18 @@ def unknown_format(where: str, stated: bytes, known: str, record: str) -> Storag
 class FormatFile:
     """The file `path`, which states the format of the directory `root`.
 
-    `current` is the format that this build writes. It also accepts those in `adopts`, and replaces them in `write`.
+    `current` is the format that this build writes. It also accepts those in `adopts`, and replaces them in `write`;
+    and those in `keeps`, which stay.
     """
 
-    def __init__(self, root: Path, path: Path, current: str, adopts: tuple[str, ...] = ()) -> None:
+    def __init__(
+        self, root: Path, path: Path, current: str, adopts: tuple[str, ...] = (), keeps: tuple[str, ...] = ()
+    ) -> None:
         self._root = root
         self._path = path
         self._current = current
-        self._accepted = (current, *adopts)
+        self._kept = (current, *keeps)
+        self._accepted = (*self._kept, *adopts)
         self._checked_at = -math.inf
 
     def check(self, *, now: bool = False) -> None:
@@ -74,7 +76,7 @@ class FormatFile:
 
         On a full or read-only disk the file is not written. Raises StorageError.
         """
-        if self._stated() == self._current:
+        if self._stated() in self._kept:
             return
         if self._path.parent != self._root and self._path.parent.is_symlink():
             return  # nothing is written through a link; the next program that opens the directory refuses it

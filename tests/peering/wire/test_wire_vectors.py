@@ -26,7 +26,7 @@ from laila.peering.wire.messages import (
 from laila.peering.wire.outbox import Outbox
 
 ID = "f69bf63a-dc0f-5a54-a7bc-92438d0f83df"
-HELLO = Hello(node_id="n", name="node1", instance="i", listen="h:1", software="s", max_body=7)
+HELLO = Hello(node_id="n", name="node1", instance="i", listen="h:1", software="s", max_body=7, level=1)
 MEMORIZE = pack_call(Opcode.MEMORIZE, "store", ([ID], [b"\xc0"], [1]))
 VECTORS = {
     "hello": frame(FrameKind.HELLO, 0, pack_hello(HELLO)),

@@ -326,11 +326,10 @@ def test_an_impossible_change_of_members_changes_nothing(
     assert_whole(store, places, "one")
 
 
-@pytest.mark.parametrize("marker", ["format", "replica.json"])
-def test_a_directory_of_an_earlier_format_is_refused_untouched(places: list[Path], marker: str) -> None:
+def test_a_directory_of_an_unknown_format_is_refused_untouched(places: list[Path]) -> None:
     (places[1] / ".laila").mkdir(parents=True)
-    (places[1] / ".laila" / marker).write_text("replica 2\n")
-    with unchanged(places[1]), pytest.raises(StorageError, match="back it up with the build that wrote it"):
+    (places[1] / ".laila" / "format").write_text("replica 99\n")
+    with unchanged(places[1]), pytest.raises(StorageError, match="upgrade laila"):
         ReplicatedStore(places)
     assert not places[0].exists()
 

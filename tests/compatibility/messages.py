@@ -1,0 +1,180 @@
+"""One sample of every kind of message, and of every record that is stored, as this build encodes it.
+
+The samples of typed records are derived from their types, so a new request or field cannot be forgotten here.
+"""
+
+from __future__ import annotations
+
+import typing
+from collections.abc import Callable, Iterator
+from typing import Any, NamedTuple
+
+import msgspec
+from msgspec import inspect as types
+
+from laila.codec import Encoded
+from laila.coordination.lock_queue import LockCall, LockQueue
+from laila.coordination.table import TableInfo
+from laila.errors import EntryNotFound
+from laila.peering.verbs import versioned_operations as versions
+from laila.peering.verbs.table_operations import OPERATIONS, PoolOffer, TableRequest
+from laila.peering.verbs.versioned_operations import VersionedAnswer, VersionedRequest
+from laila.peering.wire import frames, messages
+from laila.peering.wire.messages import Hello, Opcode
+from laila.pools import record_format
+from laila.replication import commands, protocol
+from laila.replication.member.label_changes import LabelChange
+from laila.replication.raft.core import HardState
+from laila.replication.raft.messages import LogEntry, Message
+from laila.replication.storage.history import Change
+from laila.replication.storage.table import Header
+from laila.stores.rows import VersionSummary
+from laila.system.records import without_defaults
+
+_RECORD = Encoded(b"head", (b"buffer",))
+
+
+class Sample(NamedTuple):
+    name: str
+    data: bytes
+    decode: Callable[[bytes], object]
+
+
+def samples() -> Iterator[Sample]:
+    yield from _frames()
+    yield from _services()
+    request_decoder = msgspec.msgpack.Decoder(typing.Union[protocol.REQUESTS]).decode  # noqa: UP007
+    for kind in protocol.REQUESTS:
+        yield from _typed("replica request", kind, protocol.encoded, request_decoder)
+    for kind in typing.get_args(Message):
+        yield from _typed("raft message", kind)
+    for kind in (
+        protocol.Delivered,
+        commands.Row,
+        commands.Result,
+        Change,
+        LabelChange,
+        PoolOffer,
+        TableInfo,
+    ):
+        yield from _typed("answer", kind)
+    yield from _typed("table request", LockCall, lambda call: commands.pack(without_defaults(call)))
+    for kind in (
+        *typing.get_args(commands.Command),
+        *typing.get_args(commands.Operation),
+        LogEntry,
+        HardState,
+    ):
+        yield from _typed("stored in the log", kind)
+    for kind in (LockQueue, VersionSummary):
+        yield from _typed("stored in a row", kind)
+    yield Sample(
+        "stored header of a replica's table", Header(offset=1, hash=2, session_floor=3).pack(), Header.unpack
+    )
+    yield Sample(
+        "stored record of a pool",
+        b"".join(record_format.pack(b"key", _RECORD)),
+        lambda data: record_format.unpack(data, b"key", "a sample"),
+    )
+
+
+def _frames() -> Iterator[Sample]:
+    for kind in frames.FrameKind:
+        yield Sample(f"frame {kind.name}", frames.frame(kind, 1), lambda data: frames.FrameKind(data[4]))
+    for flag in frames.Flag:
+        yield Sample(f"flag {flag.name}", bytes([flag]), lambda data: frames.Flag(data[0]))
+    for op in Opcode:
+        yield Sample(
+            f"call {op.name}", messages.pack_call(op, "pool", None, ["to", "peer"]), messages.unpack_call
+        )
+    hello = Hello("id", "name", "instance", "host:1", "version", delegation=b"proof")
+    yield Sample("hello", messages.pack_hello(hello), messages.unpack_hello)
+    yield Sample("goodbye", messages.pack_goodbye("closing", "text"), messages.unpack_goodbye)
+    yield Sample("error", messages.pack_error(EntryNotFound("text", missing=("id",))), messages.unpack_error)
+
+
+def _services() -> Iterator[Sample]:
+    for do, key_count in OPERATIONS.items():
+        request = TableRequest(do, "pool", ["space/name"] * (1 if key_count is None else key_count))
+        yield Sample(
+            f"table request {do}",
+            messages.pack(request.to_wire()),
+            lambda data: TableRequest.from_wire(messages.unpack(data), ()),
+        )
+    full = TableRequest("locks", "pool", (), "version", b"summary", 1, 1.0, [[]], True, True)
+    yield Sample("table request with all fields", commands.pack(full._asdict()), messages.unpack)
+    requests = [
+        *(
+            VersionedRequest(do, "key", "version", 1.0, values=False)
+            for do in (versions.READ, *versions.WAITS)
+        ),
+        VersionedRequest.write({"key": "version"}, [("key", Encoded(b"head"))]),
+        VersionedRequest.forget({"key": "version"}, ["key"], missing_ok=True),
+    ]
+    for versioned in requests:
+        yield Sample(
+            f"versioned request {versioned.do}",
+            messages.pack(versioned.to_wire("pool")[0]),
+            lambda data: VersionedRequest.from_wire(messages.unpack(data), ()),
+        )
+    answers = {
+        "read": VersionedAnswer("key", "version", _RECORD),
+        "forget": VersionedAnswer("key", forgotten=1),
+    }
+    for do, answer in answers.items():
+        yield Sample(
+            f"versioned answer {do}",
+            messages.pack(answer.to_wire().fields),
+            lambda data, do=do: VersionedAnswer.from_wire(do, messages.unpack(data), ()),
+        )
+
+
+def _typed(
+    group: str,
+    kind: type,
+    encode: Callable[[Any], bytes] = commands.pack,
+    decode: Callable[[bytes], object] | None = None,
+) -> Iterator[Sample]:
+    """Yield a record in which only the required fields are set, and one in which all are."""
+    info = types.type_info(kind)
+    decode = decode or msgspec.msgpack.Decoder(kind).decode
+    least, most = (encode(_value(info, optional=optional)) for optional in (False, True))
+    yield Sample(f"{group} {kind.__name__}", least, decode)
+    if most != least:
+        yield Sample(f"{group} {kind.__name__} with all fields", most, decode)
+
+
+def _value(info: types.Type, *, optional: bool, name: str = "") -> Any:
+    """Return a value of a type. Each field gets another one, so that exchanging two fields changes the bytes."""
+    number = sum(name.encode()) % 97 + 2
+    match info:
+        case types.StructType() | types.NamedTupleType() | types.DataclassType():
+            chosen = [field for field in info.fields if field.required or optional]
+            values = {field.name: _value(field.type, optional=optional, name=field.name) for field in chosen}
+            return info.cls(**values)
+        case types.UnionType():
+            return _value(info.types[0], optional=optional, name=name)
+        case types.ListType() | types.VarTupleType():
+            item = _value(info.item_type, optional=optional, name=name)
+            return [item] if isinstance(info, types.ListType) else (item,)
+        case types.TupleType():
+            return tuple(_value(item, optional=optional, name=name) for item in info.item_types)
+        case types.DictType():
+            return {
+                _value(info.key_type, optional=optional): _value(
+                    info.value_type, optional=optional, name=name
+                )
+            }
+        case types.LiteralType():
+            return sorted(info.values)[0]
+        case types.StrType():
+            return "locks/name" if info.pattern else name[:4]
+        case types.BytesType() | types.MemoryViewType():
+            return bytes([number]) * (info.min_length or 1)
+        case types.BoolType():
+            return True
+        case types.IntType():
+            return number
+        case types.FloatType():
+            return number / 2
+    raise AssertionError(f"messages.py makes no sample of {info}; add a case for it")

@@ -1,0 +1,86 @@
+"""What earlier releases wrote can be read, and no message, format or public name changes by accident."""
+
+from __future__ import annotations
+
+import difflib
+from collections.abc import Iterable
+from pathlib import Path
+
+import pytest
+
+from laila.version import VERSION
+from tests.compatibility import messages, next_release, stored_data, surface
+from tests.compatibility.golden_files import GOLDEN, extract, message_lines, text_of
+
+RECORD = "`python -m tests.compatibility.golden_files`"
+MESSAGES = f"""A message or a stored record has changed. Nodes of the previous release must still understand it:
+- Never remove, reorder or retype a field. Add an optional one at the end of a request, or add a kind of request.
+- A log entry or a stored record cannot grow. Add a new kind, and write it only once the store has its level.
+Then raise LEVEL if this release has not done so yet, and run {RECORD}. See docs/internals/changing-formats.md."""
+FORMATS = f"""The files of a storage have changed. This release must read the old ones, and the previous one the new:
+- On replicas, write the new format only once the store has its level.
+- Elsewhere, ship the reader one release before the writer.
+Then run {RECORD}. See docs/internals/changing-formats.md."""
+SURFACE = f"""The public surface has changed. You may add to it. To remove or change something, keep it working with a
+warning for one release, and list its line in that release's deprecated.txt.
+Then run {RECORD}. See docs/internals/changing-formats.md."""
+each_release = pytest.mark.parametrize("release", sorted(GOLDEN.iterdir()), ids=lambda path: path.name)
+
+
+def require_recorded(file: str, lines: Iterable[str], advice: str) -> None:
+    path = GOLDEN / VERSION / file
+    recorded = path.read_text() if path.exists() else ""
+    changes = [
+        line for line in difflib.ndiff(recorded.splitlines(), text_of(lines).splitlines()) if line[0] in "+-"
+    ]
+    if changes:
+        pytest.fail("\n".join([advice, "", *changes[:40]]), pytrace=False)
+
+
+def test_messages_have_not_changed() -> None:
+    require_recorded("messages.txt", message_lines(), MESSAGES)
+
+
+def test_formats_have_not_changed(tmp_path: Path) -> None:
+    stored_data.write(tmp_path)
+    require_recorded("formats.txt", stored_data.outline(tmp_path), FORMATS)
+
+
+def test_public_names_commands_and_settings_have_not_changed() -> None:
+    require_recorded("surface.txt", surface.declared(), SURFACE)
+
+
+@pytest.mark.real
+@pytest.mark.smoke
+def test_exit_codes_json_fields_and_metrics_have_not_changed(tmp_path: Path) -> None:
+    stored_data.write(tmp_path)
+    require_recorded("outputs.txt", surface.observed(tmp_path), SURFACE)
+
+
+@each_release
+def test_the_data_and_the_backup_of_a_release_are_readable(release: Path, tmp_path: Path) -> None:
+    stored_data.check(extract(release, tmp_path))
+
+
+@each_release
+def test_the_messages_of_a_release_are_readable(release: Path) -> None:
+    decoders = {sample.name: sample.decode for sample in messages.samples()}
+    for line in (release / "messages.txt").read_text().splitlines():
+        name, _, data = line.rpartition(": ")
+        decoders[name](bytes.fromhex(data))
+
+
+@each_release
+def test_nothing_public_has_gone_without_a_release_of_warnings(release: Path) -> None:
+    def lines(directory: Path, *names: str) -> set[str]:
+        files = (directory / name for name in names)
+        return {line for file in files if file.exists() for line in file.read_text().splitlines()}
+
+    released = [directory for directory in GOLDEN.iterdir() if directory.name != VERSION]
+    deprecated = {line for directory in released for line in lines(directory, "deprecated.txt")}
+    current = lines(GOLDEN / VERSION, "surface.txt", "outputs.txt")
+    assert lines(release, "surface.txt", "outputs.txt") - deprecated - current == set(), SURFACE
+
+
+def test_the_patch_of_the_next_release_fits_the_source() -> None:
+    assert next_release.patched_files() != next_release.patched_files(ignores_level=True)

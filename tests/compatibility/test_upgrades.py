@@ -1,0 +1,165 @@
+"""Processes of this release and of an imagined next one (next_release.toml) work together."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from laila.version import LEVEL, full_version
+from tests.compatibility import next_release
+from tests.compatibility.next_release import NEXT_VERSION
+from tests.compatibility.upgrade_drill import run_drill
+from tests.node.replicated_nodes import address_of, configure, leader_first, replica_of, run, start
+from tests.support.running_nodes import LAILA, Nodes, Running, laila
+from tests.support.waiting import wait_until
+
+pytestmark = pytest.mark.real
+
+NEW_FIELDS = """
+import laila, os
+from laila.coordination.lock_queue import LockCall
+from laila.errors import UpgradeRequired
+from laila.peering.verbs.lock_operations import lock_request
+from laila.peering.verbs.table_operations import TABLE_SERVICE, TableRequest
+from laila.replication.opening import open_client
+from laila.replication.protocol import ANY, Barrier
+
+node = os.environ["LAILA_STORE"].split("/")[2].split(",")[0]
+peer = laila.peers[laila.add_peer(f"tcp://{node}", secret=open(os.environ["LAILA_SECRET_FILE"]).read())]
+replicas = open_client([f"laila://{node}/store"], secret=None, policy=None, timeout=60, create=False)
+lock = lambda trace: LockCall("inspect", "locks/a", trace=trace)
+for call in (
+    lambda trace: replicas.request(Barrier(ANY, (), trace)),
+    lambda trace: peer.ask(TABLE_SERVICE, TableRequest("time", "alpha", trace=trace).to_wire()),
+    lambda trace: peer.ask(TABLE_SERVICE, lock_request("alpha", [lock(trace)], several_nodes=False).to_wire()),
+):
+    call("")
+    try:
+        call("on")
+    except UpgradeRequired as error:
+        print(error)
+"""
+
+
+class Processes:
+    """Three nodes on this machine, which an operator replaces one at a time."""
+
+    def __init__(self, nodes: Nodes, *, ignores_level: bool = False) -> None:
+        self._nodes = nodes
+        self._next = next_release.build(nodes.folder / "next", ignores_level=ignores_level)
+        self.cluster = start(configure(nodes))
+        self.store = address_of(self.cluster)
+
+    def python(self, *, is_next: bool) -> Sequence[str]:
+        variables = [
+            f"LAILA_STORE={address_of(self.cluster, 'alpha')}",
+            f"LAILA_SECRET_FILE={self._nodes.secret_file}",
+        ]
+        if is_next:
+            variables.append(f"PYTHONPATH={self._next}")
+        return ["env", *variables, sys.executable, "-P"]
+
+    def start_next(self, node: Running) -> Running:
+        node.program = ("env", f"PYTHONPATH={self._next}", sys.executable, "-P", "-m", "laila.cli.main")
+        node.fresh = True
+        return node.start()
+
+    def start_current(self, node: Running) -> Running:
+        node.program = LAILA
+        node.fresh = False
+        return node.start()
+
+    def upgrade(self) -> None:
+        for node in self.cluster:
+            assert node.stop() == 0
+            self.start_next(node).ready()
+
+    def roll_back(self) -> None:
+        for node in self.cluster:
+            assert node.stop() == 0
+            self.start_current(node).ready()
+
+    def finish(self, code: int = 0) -> Any:
+        return self.replicas("finish-upgrade", code=code)
+
+    def status(self) -> dict[str, Any]:
+        variables = {"LAILA_SECRET_FILE": str(self._nodes.secret_file)}
+        return dict(
+            json.loads(laila("replicas", "status", "--store", self.store, "--json", env=variables).stdout)
+        )
+
+    def replicas(self, *arguments: str, code: int = 0) -> str:
+        return run(self._nodes, "replicas", *arguments, "--store", self.store, code=code)
+
+    def wait_until_ok(self) -> None:
+        wait_until(lambda: self.status()["ok"], "all replicas to be ok")
+
+
+@pytest.mark.long
+def test_no_call_fails_during_an_upgrade_a_rollback_and_its_finish(nodes: Nodes, tmp_path: Path) -> None:
+    run_drill(Processes(nodes), tmp_path)
+
+
+@pytest.mark.long
+def test_the_drill_fails_if_the_next_release_ignores_the_level(nodes: Nodes, tmp_path: Path) -> None:
+    processes = Processes(nodes, ignores_level=True)
+    processes.cluster = leader_first(processes.cluster)[::-1]  # so the first step that fails is the rollback
+    with pytest.raises(AssertionError, match="has ended"):
+        run_drill(processes, tmp_path)
+    assert "needs a later release than laila" in processes.cluster[0].log_text()
+
+
+def test_a_request_that_a_node_is_too_old_for_names_both_versions(nodes: Nodes) -> None:
+    processes = Processes(nodes)
+    command = [*processes.python(is_next=True), "-c", NEW_FIELDS]
+    errors = subprocess.run(
+        command, stdout=subprocess.PIPE, text=True, timeout=120, check=True
+    ).stdout.splitlines()
+    assert len(errors) == 3
+    for error in errors:
+        node = error.split()[0]
+        assert error.startswith(
+            f"{node} runs laila {full_version()}, which does not support this request of "
+        )
+        assert f"laila {NEXT_VERSION} (" in error
+        assert error.endswith(f"; upgrade {node}")
+        assert "valid" not in error
+
+
+def test_an_upgrade_is_finished_only_when_all_members_have_it(nodes: Nodes) -> None:
+    processes = Processes(nodes)
+    first, second, last = processes.cluster
+    assert "nothing to finish" in processes.finish()
+    for node in (first, second):
+        assert node.stop() == 0
+        processes.start_next(node).ready()
+    processes.wait_until_ok()
+    assert "run different versions" in processes.replicas("status")
+    for node in processes.cluster:
+        wait_until(
+            lambda node=node: replica_of(node)["mixed_versions"], "the mixed versions on the status page"
+        )
+        assert 'laila_replica_mixed_versions{store="store"} 1' in node.get("/metrics").body.decode()
+    assert f"{last.address}/store still runs laila {full_version()}" in processes.finish(code=1)
+
+    assert last.stop() == 0
+    assert "did not answer" in processes.finish(code=2)
+    processes.start_next(last).ready()
+    processes.wait_until_ok()
+    assert "can be rolled back until" in processes.replicas("status")
+    assert f"from {LEVEL} to {LEVEL + 1}" in processes.finish()
+    wait_until(lambda: replica_of(last)["level"] == LEVEL + 1, "the level to reach the last member")
+    revision = replica_of(last)["revision"]
+    wait_until(lambda: replica_of(last)["revision"] > revision, "an entry of the new kind")
+
+    assert last.stop() == 0
+    data = {path: path.read_bytes() for path in (last.state / "replica").rglob("*") if path.is_file()}
+    assert processes.start_current(last).wait() != 0
+    assert "upgrade laila" in last.log_text()
+    assert {path: path.read_bytes() for path in (last.state / "replica").rglob("*") if path.is_file()} == data
