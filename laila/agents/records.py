@@ -35,6 +35,7 @@ MAX_METADATA = 64 << 10
 MAX_RESULT = 16 << 20
 MAX_ERROR = 1000
 """Characters of a failed attempt's error that are kept."""
+_CAUSED_BY = "; caused by "
 _MAX_CAUSES = 3
 REMOVED = 0
 """The sequence number in the marker of an agent that was removed."""
@@ -153,15 +154,21 @@ def failure_text(error: BaseException | str) -> str:
     """
     if isinstance(error, str):
         return error[:MAX_ERROR] or "an error without a message"
-    parts: list[str] = []
+    chain: dict[int, BaseException] = {}
     cause: BaseException | None = error
-    while cause is not None and len(parts) < _MAX_CAUSES:
-        parts.append(_last_lines(cause))
+    while cause is not None and id(cause) not in chain:
+        chain[id(cause)] = cause
         if isinstance(cause, BaseExceptionGroup):
             cause = cause.exceptions[0]
         else:
             cause = cause.__cause__ or (None if cause.__suppress_context__ else cause.__context__)
-    return "; caused by ".join(parts)[:MAX_ERROR]
+    shown = list(chain.values())
+    del shown[_MAX_CAUSES - 1 : -1]  # the original error says most
+    parts = [_last_lines(cause) for cause in shown]
+    if len(text := _CAUSED_BY.join(parts)) <= MAX_ERROR:
+        return text
+    length = MAX_ERROR // len(parts) - len(_CAUSED_BY)
+    return _CAUSED_BY.join(part[:length] for part in parts)
 
 
 def _last_lines(error: BaseException) -> str:

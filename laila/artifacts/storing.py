@@ -49,3 +49,12 @@ def detached(artifact: Artifact) -> Artifact:
 def continue_from(artifact: Artifact, saved: Artifact, before: Artifact) -> None:
     """Make an artifact the version that was saved from its earlier state `before`. Items added since stay unsaved."""
     artifact._continue_from(saved, before)
+
+
+def have_same_items(first: Artifact, second: Artifact) -> bool:
+    """Whether one artifact could be a `copy` of the other, which gives each item a new id and time."""
+
+    def content(artifact: Artifact) -> list[object]:
+        return [(item.kind, item.metadata, item.data) for item in artifact._items()]
+
+    return content(first) == content(second)

@@ -348,7 +348,10 @@ class VerifiedBackup(BackupReader):
     def artifacts(self, application: str = "") -> Iterator[tuple[str, memoryview]]:
         """Read a seekable file again, and yield the name and the file of each artifact. Raises Corrupt."""
         for name in self.artifact_digests[application]:
-            yield name, self._read_again(backup_name(application, name))
+            yield name, self.artifact(name, application)
+
+    def artifact(self, name: str, application: str = "") -> memoryview:
+        return self._read_again(backup_name(application, name))
 
     def rows(self, kind: str, application: str = "") -> Iterator[tuple[str, bytes]]:
         """Read the file again, and yield the rows of one kind, each with the name of its task or artifact."""

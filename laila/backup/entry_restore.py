@@ -8,12 +8,12 @@ variable, and the pool has gone on to version 3:
     afterwards  ID = v4    ID@evolution=0, 1, 2, 3, 4    both indexes, merged
 
 Version 4 is the backup's version 1 with another number, so `evolution=-1` reads it too. A second restore recognises it
-as the backup's value, and finds no conflict.
+as the backup's value, and finds no conflict. A manifest stores only a version, so the record under the plain id, the
+*head*, may be older than the highest version, or be missing. Both are restored to what they were.
 """
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Iterator
 from typing import NamedTuple
 
@@ -34,6 +34,7 @@ from laila.pools.ids import (
     NAMED_VERSION,
     application_entry,
     is_entry,
+    pin_key,
     selects,
     split_application_entry,
     split_reference,
@@ -51,6 +52,9 @@ class _Owner(NamedTuple):
     def stored_key(self, selector: str = "") -> str:
         return application_entry(self.application, self.id + selector)
 
+    def stored_version(self, evolution: int) -> str:
+        return self.stored_key(f"{EVOLUTION}{evolution}")
+
 
 class EntryRestore:
     """The restore of all entries, also those of applications. Call `compare`, and then `write`."""
@@ -61,88 +65,99 @@ class EntryRestore:
         self._tally = tally
         self._equal: dict[str, bool] = {}
         """The records that the pool has, by their keys in the whole pool, and whether they match the backup."""
+        self._stored_keys: set[str] = set()
         self._saved_versions: dict[_Owner, list[int]] = {}
-        """The backup's versions of each of its entries that has a history in the pool."""
-        self._new_digests: dict[_Owner, dict[str, str]] = {}
-        """The content digests of the backup's versions that differ from the pool's."""
+        """The backup's versions of each of its entries that has a history on either side."""
+        self._new_digests: dict[str, str] = {}
+        """The content digests of the backup's heads and versions that differ from the pool's."""
+        self._extra_heads: set[_Owner] = set()
+        """The variables of which the backup has only versions, but the pool a head."""
+        self._skipped: set[str] = set()
+        """The records that the pool lacks, but which would change an entry that is to be kept."""
         self._nicknames: dict[_Owner, str] = {}
 
     def compare(self) -> set[str]:
-        """Return the names of the entries that differ. Raises ConditionFailed if overwriting breaks a manifest."""
-        if not self._pool.count():
+        """Return the names of the entries that differ. Raises ConditionFailed if the restore breaks a manifest."""
+        self._stored_keys = set(self._pool.backend.keys())
+        if not self._stored_keys:
             return set()
-        with_history = {_owner_of(key) for key in self._pool.backend.keys() if selects(_split(key)[1], INDEX)}  # noqa: SIM118
         for batch in self._batches():
             stored_records = self._pool.backend.read([key for key, _ in batch])
             for (key, record), stored in zip(batch, stored_records, strict=True):
-                self._compare_record(key, record, stored, _owner_of(key) in with_history)
+                self._compare_record(key, record, stored)
         self._compare_histories()
         if self._tally.on_conflict == "overwrite":
             self._require_intact_manifests()
+        elif self._tally.on_conflict == "keep":
+            self._skip_later_records()
+            self._require_restorable_manifests()
         return set(map(self._name_of, self._differing()))
 
-    def _compare_record(self, key: str, record: Encoded, stored: Encoded | None, has_history: bool) -> None:
+    def _compare_record(self, key: str, record: Encoded, stored: Encoded | None) -> None:
         owner = _owner_of(key)
         selector = split_reference(_split(key)[1])[1]
+        is_version = selector.startswith(EVOLUTION)
         if stored is not None:
             self._equal[key] = same(stored, record)
         differs = self._equal.get(key) is False
+        has_history = is_version or owner.stored_key(INDEX) in self._stored_keys
         if (differs or has_history) and (nickname := header_of(record)[1]):
             self._nicknames[owner] = nickname
         if has_history and not selector:
             self._saved_versions.setdefault(owner, [])
-        if has_history and selector.startswith(EVOLUTION):
+        if is_version:
             self._saved_versions.setdefault(owner, []).append(_evolution_of(selector))
-            if differs:
-                self._new_digests.setdefault(owner, {})[owner.id + selector] = content_digest(record)
+        if differs and (is_version or (has_history and not selector)):
+            self._new_digests[key] = content_digest(record)
 
     def _compare_histories(self) -> None:
-        """Compare indexes by their latest version. Their bytes differ after any merge."""
-        latest_versions: dict[_Owner, str] = {}
+        """Compare variables by what reads return. The bytes of their indexes differ after any merge."""
+        highest_versions = set()
         for owner, saved in self._saved_versions.items():
-            if self._equal.get(owner.stored_key(INDEX)):
-                continue
-            latest = self._part(owner.application).index.latest(owner.id)
-            matches = latest is None or _evolution_of(latest) == max(saved, default=None)
-            self._equal[owner.stored_key(INDEX)] = matches
-            if latest is not None and saved and not matches:
-                latest_versions[owner] = latest
-        for owner, value in self._saved_values(latest_versions):
-            latest = latest_versions[owner]
-            head, version = self._part(owner.application).backend.read([owner.id, latest])
-            renumbered = with_evolution(value, _evolution_of(latest))
-            has_head = owner.stored_key() in self._equal
-            if same(version, renumbered) and (not has_head or same(head, renumbered)):
-                self._equal[owner.stored_key(INDEX)] = True
-                if has_head:
-                    self._equal[owner.stored_key()] = True
+            head, index = owner.stored_key(), owner.stored_key(INDEX)
+            if index in self._stored_keys and not self._equal.get(index):
+                self._equal[index] = self._latest_of(owner) in (None, max(saved, default=None))
+            if saved and head in self._stored_keys and head not in self._equal:
+                self._extra_heads.add(owner)
+                self._equal[head] = False
+            if saved and False in (self._equal.get(head), self._equal.get(index)):
+                highest_versions.add(owner.stored_version(max(saved)))
+        if highest_versions:
+            for key, record in self._backup.entries(highest_versions.__contains__):
+                self._recognise_renumbered(_owner_of(key), record)
 
-    def _saved_values(self, owners: dict[_Owner, str]) -> Iterator[tuple[_Owner, Encoded]]:
-        """Yield the backup's record of each of these variables. One that only manifests stored has only versions."""
-        keys = set()
-        for owner in owners:
-            if owner.stored_key() in self._equal:
-                keys.add(owner.stored_key())
-            else:
-                keys.add(owner.stored_key(f"{EVOLUTION}{max(self._saved_versions[owner])}"))
-        if keys:
-            for key, record in self._backup.entries(keys.__contains__):
-                yield _owner_of(key), record
+    def _recognise_renumbered(self, owner: _Owner, highest: Encoded) -> None:
+        """Count the index and the head as equal if they are what `_make_latest` makes of the `highest` version."""
+        if (latest := self._latest_of(owner)) is None:
+            return
+        renumbered = content_digest(with_evolution(highest, latest))
+        head, version = self._pool.backend.read([owner.stored_key(), owner.stored_version(latest)])
+        if version is not None and content_digest(version) == renumbered:
+            self._equal[owner.stored_key(INDEX)] = True
+        saved_head = self._new_digests.get(owner.stored_key())
+        follows = saved_head is None or saved_head == content_digest(highest)
+        if head is not None and follows and content_digest(head) == renumbered:
+            self._equal[owner.stored_key()] = True
 
     def _require_intact_manifests(self) -> None:
+        """Raise if an overwrite would change or remove a version that a manifest of the pool names."""
         changes: dict[str, dict[str, str | None]] = {}
+        for key, digest in self._new_digests.items():
+            application, version = _split(key)
+            if selects(version, EVOLUTION):
+                changes.setdefault(application, {})[version] = digest
         for owner in self._differing() & self._saved_versions.keys():
-            digests = changes.setdefault(owner.application, {})
-            digests.update(self._new_digests.get(owner, {}))
             if not self._saved_versions[owner]:  # its history will be removed
-                digests.update(dict.fromkeys(self._part(owner.application).index.listed_keys([owner.id])))
+                versions = self._part(owner.application).index.listed_keys([owner.id])
+                changes.setdefault(owner.application, {}).update(dict.fromkeys(versions))
+        replaced = self._replaced_lists()
         for application, digests in changes.items():
             pool = self._part(application)
-            for manifest_id, version in manifest_index.broken_by(pool, digests):
-                manifest = _Owner(application, manifest_id)
-                if self._equal.get(manifest.stored_key(MEMBERS)) is False:  # the backup replaces it
+            for list_key, version in manifest_index.broken_by(pool, digests):
+                if list_key in replaced.get(application, ()):
                     continue
-                if (blueprint := pool.backend.read([manifest_id])[0]) and (name := header_of(blueprint)[1]):
+                manifest = _Owner(application, split_reference(list_key)[0])
+                if (blueprint := pool.backend.read([manifest.id])[0]) and (name := header_of(blueprint)[1]):
                     self._nicknames[manifest] = name
                 variable = _Owner(application, split_reference(version)[0])
                 raise ConditionFailed(
@@ -151,25 +166,98 @@ class EntryRestore:
                     "remove. Forget that manifest first, or pass --keep-existing instead"
                 )
 
+    def _replaced_lists(self) -> dict[str, list[str]]:
+        """Return, by application, the lists and pointers of the pool's manifests whose ids the backup has too."""
+        lists: dict[str, list[str]] = {}
+        for stored in self._stored_keys:
+            if (
+                MEMBERS in stored
+                and stored not in self._equal
+                and _owner_of(stored).stored_key() in self._equal
+            ):
+                application, key = _split(stored)
+                if selects(key, MEMBERS):
+                    lists.setdefault(application, []).append(key)
+        return lists
+
+    def _skip_later_records(self) -> None:
+        """Of a variable that is kept, take only the versions that are lower than the pool's highest."""
+        for owner in self._differing() & self._saved_versions.keys():
+            latest = self._latest_of(owner)
+            later = [number for number in self._saved_versions[owner] if latest is None or number > latest]
+            self._skipped.update(
+                [owner.stored_key(), owner.stored_key(INDEX), *map(owner.stored_version, later)]
+            )
+
+    def _require_restorable_manifests(self) -> None:
+        """Raise if a manifest of the backup would be restored without a version that it names by its number."""
+        pins = {}
+        for stored in self._skipped | self._new_digests.keys():
+            application, key = _split(stored)
+            if selects(key, EVOLUTION):
+                pins[application, pin_key(key)] = key
+        if not pins:
+            return
+        kept = self._differing()
+        for stored, record in self._backup.entries(lambda key: selects(_split(key)[1], f"{MEMBERS}=")):
+            manifest = _owner_of(stored)
+            if manifest in kept or stored in self._equal:
+                continue
+            for item in manifest_index.read_list(stored, record):
+                if version := pins.get((manifest.application, item)):
+                    name = self._name_of(_Owner(manifest.application, split_reference(version)[0]))
+                    raise ConditionFailed(
+                        f"nothing was restored: a manifest of the backup names version {_evolution_of(version)} of "
+                        f"{name}, and --keep-existing would keep another {name}. Forget that one first, or pass "
+                        "--overwrite instead"
+                    )
+
     def write(self) -> None:
-        overwritten = self._differing() if self._tally.on_conflict == "overwrite" else set()
-        ids: dict[str, list[str]] = {}
-        for owner in overwritten:
-            ids.setdefault(owner.application, []).append(owner.id)
-        with contextlib.ExitStack() as stack:
-            for application, names in ids.items():
-                stack.enter_context(manifest_index.replacing(self._part(application), names))
-            # Pins come first, so that an expired entry which a manifest keeps is not removed on arrival.
-            for pins in (True, False):
-                for batch in self._batches(pins=pins):
-                    self._write_batch(batch)
-        for owner in overwritten & self._saved_versions.keys():
-            _make_latest(self._part(owner.application), owner.id, self._saved_versions[owner])
+        # Pins come first, so that an expired entry which a manifest keeps is not removed on arrival.
+        for pins in (True, False):
+            for batch in self._batches(pins=pins):
+                self._write_batch(batch)
+        if self._tally.on_conflict != "overwrite":
+            return
+        for application, keys in self._replaced_lists().items():
+            manifest_index.release_replaced(self._part(application), keys)
+        for owner in self._differing() & self._saved_versions.keys():
+            self._make_latest(owner)
+
+    def _make_latest(self, owner: _Owner) -> None:
+        """Make the backup's highest version the pool's highest, and the restored versions the most recent."""
+        pool = self._part(owner.application)
+        restored = self._saved_versions[owner]
+        if (latest := self._latest_of(owner)) is None:
+            return
+        head = pool.get(owner.id)
+        version = pool.get(f"{owner.id}{EVOLUTION}{max(restored)}") if restored else None
+        versions = [f"{owner.id}{EVOLUTION}{number}" for number in restored]
+        if version is None:  # it had no history at the time of the backup, or has expired since
+            pool.index.prune(owner.id, keep=set(versions))
+            return
+        with pool.index.storing(dict.fromkeys(versions, version)):
+            pass
+        keys = []
+        if latest not in restored:
+            latest += 1
+            keys.append(f"{owner.id}{EVOLUTION}{latest}")
+        if head is not None and (
+            owner in self._extra_heads or content_digest(head) == content_digest(version)
+        ):
+            keys.append(owner.id)
+        manifest_index.store(pool, keys, [with_evolution(version, latest)] * len(keys))
+
+    def _latest_of(self, owner: _Owner) -> int | None:
+        """Return the number of the pool's highest version."""
+        latest = self._part(owner.application).index.latest(owner.id)
+        return None if latest is None else _evolution_of(latest)
 
     def _write_batch(self, batch: list[tuple[str, Encoded]]) -> None:
         groups: dict[str, list[tuple[str, Encoded]]] = {}
         for stored, record in batch:
-            if self._tally.takes(self._equal.get(stored), record.nbytes):
+            equal = self._equal.get(stored, False if stored in self._skipped else None)
+            if self._tally.takes(equal, record.nbytes):
                 application, key = _split(stored)
                 groups.setdefault(application, []).append((key, record))
         for application, items in groups.items():
@@ -215,27 +303,6 @@ def _split(stored: str) -> tuple[str, str]:
 def _owner_of(stored: str) -> _Owner:
     application, key = _split(stored)
     return _Owner(application, split_reference(key)[0])
-
-
-def _make_latest(pool: Pool, entry_id: str, restored: list[int]) -> None:
-    """Make an overwritten entry the highest version of its history, and the `restored` versions the most recent."""
-    if (highest := pool.index.latest(entry_id)) is None:
-        return
-    if not restored:  # it had no history at the time of the backup
-        pool.index.prune(entry_id)
-        return
-    head, version = pool.backend.read([entry_id, f"{entry_id}{EVOLUTION}{max(restored)}"])
-    record = version if head is None else head  # a manifest stores only the version
-    if record is None:
-        return
-    with pool.index.storing({f"{entry_id}{EVOLUTION}{number}": record for number in restored}):
-        pass
-    if _evolution_of(highest) not in restored:
-        evolution = _evolution_of(highest) + 1
-        keys = [f"{entry_id}{EVOLUTION}{evolution}"]
-        if head is not None:
-            keys.append(entry_id)
-        manifest_index.store(pool, keys, [with_evolution(record, evolution)] * len(keys))
 
 
 def _evolution_of(key: str) -> int:

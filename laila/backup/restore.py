@@ -20,7 +20,7 @@ from laila.agents.records import Claim, Failure
 from laila.agents.signatures import Signatures
 from laila.agents.task_logs import Record
 from laila.agents.tasks import Tasks
-from laila.artifacts import TrustSet, storing
+from laila.artifacts import Artifact, TrustSet, storing
 from laila.backup.archive import (
     PLAIN_FILES,
     REMOVAL,
@@ -130,14 +130,25 @@ class _Restore:
                 continue
             except ArtifactError:
                 stored = None
-            self._artifacts[name] = stored is not None and stored.digest == self._digests[name].hex()
+            self._artifacts[name] = stored is not None and self._matches(name, stored)
             if not self._artifacts[name] and self._on_conflict == "overwrite":
                 if stored is not None:
                     self._site.keys.require_readable(name, stored.signer, stored.certificate)
-                if stored is None or not (stored.verify(self._site.keys.trust) or stored.verify(self._trust)):
+                if stored is None or not self._is_trusted(stored):
                     self._unusable.add(name)
         for name in self._additions()[:1]:
             self._site.keys.require_readable(name)
+
+    def _matches(self, name: str, stored: Artifact) -> bool:
+        """Whether the target has the backup's version, or a later one with its content, as after an overwrite."""
+        if stored.digest == self._digests[name].hex():
+            return True
+        saved = rows.verified(name, self._backup.artifact(name, self._application), None)
+        is_later = (stored.sequence or 0) > (saved.sequence or 0)
+        return is_later and storing.have_same_items(stored, saved) and self._is_trusted(stored)
+
+    def _is_trusted(self, artifact: Artifact) -> bool:
+        return artifact.verify(self._site.keys.trust) or artifact.verify(self._trust)
 
     def compare_tasks(self) -> None:
         existing = set(self._site.logs.task_ids())

@@ -14,7 +14,7 @@ from laila.agents.on_volume import VolumeStorage
 from laila.agents.signed_files import SUMMARY, AgentFiles
 from laila.artifacts import Artifact, TrustSet, create_maif, storing
 from laila.artifacts.signing import agent_id_of, certify
-from laila.backup.archive import PLAIN_FILES, REMOVAL
+from laila.backup.archive import PLAIN_FILES, REMOVAL, backup_name
 from laila.backup.dump import Dump
 from laila.backup.site import Site, UnfitNames
 from laila.codec import Buffer
@@ -39,6 +39,7 @@ from laila.system.closable import Closable
 from laila.system.files.durable_files import AtomicWrite, reported, share
 from laila.system.files.volume_verdict import VolumeGuard
 from laila.system.keyring import Keyring
+from laila.system.name_rules import is_application_name
 
 _TIMEOUT = 30.0
 
@@ -57,7 +58,7 @@ class VolumeSite(Site, Closable):
     ) -> None:
         if Directory(path).stored_identity() is not None:
             raise BadConfig(f"{path} is a replica, not a shared directory")
-        self._open_application = partial(VolumeSite, trust=trust, secret=secret, locks=locks, create=True)
+        self._open_application = partial(VolumeSite, trust=trust, secret=secret, locks=locks)
         self._applications = contextlib.ExitStack()
         files = AgentFiles(path, trust, create=create)
         self._files = files
@@ -89,25 +90,32 @@ class VolumeSite(Site, Closable):
         """Return the site in `applications/NAME`. On a volume, applications are separated by their directories."""
         self._files.format.write()  # or a repeated restore would find stores in a directory that is none
         return self._applications.enter_context(
-            self._open_application(self._files.root / APPLICATIONS / name)
+            self._open_application(self._files.root / APPLICATIONS / name, create=True)
         )
 
     def export(self, dump: Dump) -> None:
+        self._export(dump, "")
+        for path in self._other_stores:
+            if path.parent == self._files.root / APPLICATIONS and is_application_name(path.name):
+                with self._open_application(path, create=False) as site:
+                    site._export(dump, path.name)  # noqa: SLF001
+            else:
+                dump.summary.notes.append(f"{path} is another store, and is NOT included")
+
+    def _export(self, dump: Dump, application: str) -> None:
         dump.trust.learn(self._certificates.read())
-        dump.summary.notes += [f"{path} is another store, and is NOT included" for path in self._other_stores]
         for task_id in self.logs.task_ids():
             log = [record.data for record in self.logs.read(task_id)]
-            dump.add_task(task_id, log, self.logs.public_result(task_id))
+            dump.add_task(task_id, log, self.logs.public_result(task_id), application)
         for name in self.names():
-            dump.add_artifact(name, partial(self._store.load, name))
+            dump.add_artifact(name, partial(self._store.load, name), application)
         for name in names_in(self._metadata / "removed", SUFFIX):
             with contextlib.suppress(ArtifactError):  # the store ignores such a record too
                 tombstone = Artifact.load(self._files.removed(name), trust=dump.trust)
-                dump.add_row(REMOVAL + name, VersionSummary.of(tombstone).packed())
+                dump.add_row(backup_name(application, REMOVAL + name), VersionSummary.of(tombstone).packed())
         for name in names_in(self._metadata / "plain", ".ids"):
-            dump.add_row(
-                PLAIN_FILES + name, self._files.read_bytes(f"{self._metadata}/plain/{name}.ids") or b""
-            )
+            file_ids = self._files.read_bytes(f"{self._metadata}/plain/{name}.ids") or b""
+            dump.add_row(backup_name(application, PLAIN_FILES + name), file_ids)
         self._files.require()  # an unmounted volume would look empty
 
     def names(self) -> list[str]:
@@ -181,7 +189,8 @@ class VolumeSite(Site, Closable):
     def _stores_below(self) -> list[Path]:
         files = self._files
         stores = set(store_directories(files.root, lambda error: None))
-        others = sorted(stores - {files.root, files.agents, files.results})
+        parts = {root / name for root in stores for name in (files.agents.name, files.results.name)}
+        others = sorted(stores - parts - {files.root, files.agents, files.results})
         if others and files.root not in stores:
             raise BadConfig(
                 f"{files.root} is not a store, but contains some; name one of them, such as {others[0]}"

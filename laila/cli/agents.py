@@ -174,13 +174,16 @@ def _show_results(arguments: argparse.Namespace, directory: AgentDirectory) -> N
         _list_results(arguments, directory, directory.results())
         return
     first = directory.wait_result(arguments.task, arguments.wait) if arguments.wait else None
-    if arguments.all:
-        _list_results(arguments, directory, directory.get_results(arguments.task))
+    if arguments.all and (listed := directory.get_results(arguments.task)):
+        _list_results(arguments, directory, listed)
         return
     result = first or directory.get_result(arguments.task)
     if result is None:
         with contextlib.suppress(DeadlineExceeded):
             result = directory.wait_result(arguments.task, 0.0)  # it tells if the task was given up
+    if arguments.all:
+        _list_results(arguments, directory, directory.get_results(arguments.task))
+        return
     if result is None:
         raise NotFound(
             f"task {arguments.task!r} has no result in {directory.shared_path}; wait for one with --wait SECONDS"

@@ -189,10 +189,17 @@ def _show(arguments: argparse.Namespace, named: Lock) -> None:
 
 def _notify(arguments: argparse.Namespace, text: str) -> None:
     """Print a line on standard error; standard output belongs to the command."""
-    print(json.dumps({"notice": text}) if arguments.json else f"laila: {text}", file=sys.stderr, flush=True)
+    _print_line(json.dumps({"notice": text}) if arguments.json else f"laila: {text}")
 
 
 def _report(arguments: argparse.Namespace, error: LailaError) -> None:
     """Print an error that has an exit code of its own, in the form of all other errors."""
     fields = {"kind": type(error).__name__, "message": str(error)}
-    print(json.dumps({"error": fields}) if arguments.json else f"laila: {error}", file=sys.stderr, flush=True)
+    _print_line(json.dumps({"error": fields}) if arguments.json else f"laila: {error}")
+
+
+def _print_line(line: str) -> None:
+    """Write to standard error without a buffer. A log on a full disk must change neither a wait nor an exit code."""
+    if sys.stderr is not None:
+        with contextlib.suppress(OSError):
+            os.write(sys.stderr.fileno(), os.fsencode(f"{line}\n"))

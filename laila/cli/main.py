@@ -63,6 +63,11 @@ COMMANDS = {
 
 def program() -> NoReturn:
     """Run the command line of this process, and exit."""
+    if os.getpid() == 1 and sys.argv[1:2] == ["lock"]:
+        import signal
+
+        # The kernel drops a signal for which PID 1 has no handler, so a stopped container would still run its job.
+        signal.signal(signal.SIGTERM, lambda number, _: os._exit(128 + number))
     startup.begin()
     if macos.IS_MACOS:
         macos.raise_file_limit()
@@ -144,7 +149,8 @@ def _run(args: list[str], arguments: argparse.Namespace) -> int:
         parser.print_help()
         return 0
     result = arguments.run(arguments)
-    sys.stdout.flush()
+    if sys.stdout is not None:  # it may be closed, as after `>&-`
+        sys.stdout.flush()
     return int(result or 0)
 
 

@@ -424,8 +424,12 @@ class LockQueues:
             version = self._table.put(lock.key, lock.version, encode_queue(queue), summary)
             if version is None:
                 return False
-            if lock.version is None and lock.key.startswith(NAMED_LOCKS):
-                self._plan_sweep(space_of(lock.key))
+            if lock.key.startswith(NAMED_LOCKS):
+                space = space_of(lock.key)
+                if (
+                    lock.version is None or space not in self._is_sweep_planned
+                ):  # a restart has lost the timer
+                    self._plan_sweep(space)
         lock.adopt(version, queue, written_after=now.local, asked_at=now.local, now=self._clock.boot())
         return True
 

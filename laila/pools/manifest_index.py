@@ -180,7 +180,7 @@ def check_storable(pool: Pool, key: str, record: Encoded) -> None:
 
 
 def broken_by(pool: Pool, digests: Mapping[str, str | None]) -> list[tuple[str, str]]:
-    """Return the manifests that would break if these versions got these content digests, each with such a version.
+    """Return the lists of the manifests that would break if versions got these digests, each with such a version.
 
     A digest of None means that the version is removed.
     """
@@ -189,7 +189,7 @@ def broken_by(pool: Pool, digests: Mapping[str, str | None]) -> list[tuple[str, 
     broken = {pin for pin, pinned in pins.items() if pinned != [digests[versions[pin]]]}
     if not broken:
         return []
-    return sorted((_name(key), versions[pin]) for key, held in _lists(pool).items() for pin in broken & held)
+    return sorted((key, versions[pin]) for key, held in _lists(pool).items() for pin in broken & held)
 
 
 def is_manifest(pool: Pool, key: str) -> bool:
@@ -376,15 +376,12 @@ def _store_manifests(
         _release(pool, replaced, _Held(replaced.values()).items - kept, set(map(_name, kept)))
 
 
-@contextlib.contextmanager
-def replacing(pool: Pool, names: Sequence[str]) -> Iterator[None]:
-    """Release the manifests that are stored under these ids, once the block has restored the records of others."""
-    before = _present_lists(pool, names)
-    yield
-    after = _present_lists(pool, names)
-    if replaced := {key: held for key, held in before.items() if key not in after}:
-        kept = _Held(after.values()).items
-        _release(pool, replaced, _Held(replaced.values()).items - kept, set(map(_name, kept)))
+def release_replaced(pool: Pool, keys: Sequence[str]) -> None:
+    """Remove these lists and pointers, and what only they hold, after a restore has replaced their manifests."""
+    replaced = _read_lists(pool, [key for key in keys if not key.endswith(MEMBERS)])
+    present = _present_lists(pool, list(set(map(_name, keys))))
+    kept = _Held(held for key, held in present.items() if key not in replaced).items
+    _release(pool, keys, _Held(replaced.values()).items - kept, set(map(_name, kept)))
 
 
 def _put_in_order(pool: Pool, *steps: Mapping[str, Encoded]) -> None:

@@ -25,7 +25,7 @@ stored history, so its default must not replace the bound.
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
 from itertools import compress, islice, pairwise
@@ -313,10 +313,10 @@ class VariableIndex:
         for global_id, numbers in self._numbers(keys).items():
             self._change(global_id, partial(_included, list(numbers)))
 
-    def prune(self, global_id: str) -> None:
-        """Remove the versions of a variable that no manifest names."""
+    def prune(self, global_id: str, keep: Collection[str]) -> None:
+        """Remove the versions of a variable that no manifest names, except the keys to `keep`."""
         self._budget = MAX_PER_CALL
-        keys = self._unpinned(self.listed_keys([global_id]))
+        keys = self._unpinned([key for key in self.listed_keys([global_id]) if key not in keep])
         self._pool.delete_many(keys)
         self.discard(keys)
 

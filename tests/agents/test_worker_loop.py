@@ -644,6 +644,21 @@ def test_a_single_new_name_is_claimed_without_a_look(agent_in: Make, monkeypatch
 
 
 @pytest.mark.parametrize("storage", ["memory"], indirect=True)
+def test_a_failure_names_the_original_error_of_a_long_chain(agent_in: Make) -> None:
+    def work(task: str) -> None:
+        error: Exception = FileNotFoundError(2, "No such file", "input.csv")
+        for _ in range(5):
+            error, cause = RuntimeError("a step has failed " * 50), error
+            error.__cause__ = cause
+        raise error
+
+    worker = agent_in("worker", max_attempts=1)
+    worker.run(work, ["poison"])
+    with pytest.raises(TaskFailed, match=r"input\.csv"):
+        worker.wait_result("poison")
+
+
+@pytest.mark.parametrize("storage", ["memory"], indirect=True)
 @pytest.mark.parametrize("kind", [asyncio.CancelledError, GeneratorExit, BaseException])
 def test_whatever_the_function_raises_is_a_failed_attempt(agent_in: Make, kind: type[BaseException]) -> None:
     def work(task: str) -> None:

@@ -22,9 +22,11 @@ from laila.backup.table_site import TableSite
 from laila.coordination.table import ANY_VERSION
 from laila.errors import AlreadyPublished
 from laila.maif import load_maif
-from laila.pools import MemoryPool
+from laila.pools import MemoryPool, manifest_index
+from laila.pools.ids import is_entry
 from tests.peering.support import node
 from tests.stores.machines import CombinedSite, Site, artifact_with, command
+from tests.support.waiting import wait_until
 
 Output = pytest.CaptureFixture[str]
 
@@ -419,3 +421,121 @@ def test_repeating_an_overwrite_adds_no_version(tmp_path: Path, file: Path) -> N
         latest = laila.remember("weights", evolution=-1, pool=site.jobs).result
         assert (latest.data, latest.evolution) == ("good", 2)
         assert site.restore(file) == 0
+
+
+@pytest.fixture
+def local(tmp_path: Path) -> Iterator[CombinedSite]:
+    with CombinedSite(tmp_path, "sqlite") as site, site.machine("operator"):
+        yield site
+
+
+def save(local: CombinedSite, entry: laila.Entry | laila.Manifest) -> None:
+    laila.memorize(entry, pool=local.jobs).wait()
+
+
+def weights_of(local: CombinedSite) -> list[object]:
+    """Return what a program reads by the plain name, and as the highest version."""
+    return list(laila.remember(["weights", "weights@evolution=-1"], pool=local.jobs).data)
+
+
+def test_an_overwrite_resets_a_head_that_the_backup_lacks(local: CombinedSite, file: Path) -> None:
+    weights = laila.variable("good", nickname="weights")
+    save(local, laila.Manifest({"w": weights}, nickname="checkpoint"))
+    assert local.back_up(file) == 0
+    save(local, weights.evolve("bad"))
+    assert local.restore(file, "--overwrite") == 0
+    assert weights_of(local) == ["good", "good"]
+    assert local.restore(file) == 0
+
+
+def test_an_overwrite_restores_a_head_that_is_older_than_the_highest_version(
+    local: CombinedSite, file: Path
+) -> None:
+    weights = laila.variable("initial", nickname="weights")
+    save(local, weights)
+    trained = weights.evolve("trained")
+    save(local, laila.Manifest({"w": trained}, nickname="checkpoint"))
+    before = weights_of(local)
+    assert local.back_up(file) == 0
+    save(local, trained.evolve("bad"))
+    assert local.restore(file, "--overwrite") == 0
+    assert weights_of(local) == before
+    assert local.restore(file) == 0
+
+
+def test_an_overwrite_with_an_expired_variable_leaves_no_later_version(
+    local: CombinedSite, file: Path
+) -> None:
+    save(local, laila.variable("good", nickname="weights", ttl=1.5))
+    assert local.back_up(file) == 0
+    wait_until(lambda: not laila.exists("weights", pool=local.jobs).data, "the variable to expire")
+    later = laila.variable("later", nickname="weights")
+    save(local, later)
+    save(local, later.evolve("bad"))
+    assert local.restore(file, "--overwrite") == 0
+    assert not laila.exists("weights@evolution=-1", pool=local.jobs).data
+
+
+@pytest.mark.parametrize("was_manifest", [True, False])
+def test_a_repeated_overwrite_releases_the_members_of_a_replaced_manifest(
+    local: CombinedSite, file: Path, monkeypatch: pytest.MonkeyPatch, was_manifest: bool
+) -> None:
+    if was_manifest:
+        save(local, laila.Manifest({"w": laila.constant("good")}, nickname="model"))
+    else:
+        save(local, laila.constant("good", nickname="model"))
+    assert local.back_up(file) == 0
+    records = set(filter(is_entry, local.jobs.backend.keys()))
+    save(local, laila.Manifest({"w": laila.constant("bad")}, nickname="model"))
+    with monkeypatch.context() as interrupted:
+        interrupted.setattr(manifest_index, "release_replaced", lambda *_: None)
+        assert local.restore(file, "--overwrite") == 0
+    assert local.restore(file, "--overwrite") == 0
+    assert set(filter(is_entry, local.jobs.backend.keys())) == records
+
+
+def test_a_variable_that_is_kept_gains_no_higher_version(local: CombinedSite, file: Path) -> None:
+    weights = laila.variable("old", nickname="weights")
+    save(local, weights)
+    save(local, weights.evolve("older run"))
+    assert local.back_up(file) == 0
+    laila.forget("weights", pool=local.jobs).wait()
+    save(local, laila.variable("new", nickname="weights"))
+    assert local.restore(file, "--keep-existing") == 0
+    assert weights_of(local) == ["new", "new"]
+
+
+def test_a_manifest_is_not_restored_over_a_version_that_is_kept(
+    local: CombinedSite, file: Path, capsys: Output
+) -> None:
+    save(local, laila.variable("released", nickname="weights"))
+    save(local, laila.Manifest({"w": laila.resolve_global_id("weights", evolution=0)}, nickname="release"))
+    assert local.back_up(file) == 0
+    laila.forget(["release"], pool=local.jobs).wait()
+    save(local, laila.variable("unrelated", nickname="weights"))
+    assert local.restore(file, "--keep-existing") == 1
+    assert "names version 0 of weights" in capsys.readouterr().err
+    assert not laila.exists("release", pool=local.jobs).data
+
+
+def test_repeating_an_overwrite_adds_no_version_of_an_artifact(local: CombinedSite, file: Path) -> None:
+    with local.open() as store:
+        store.create("plan", "good")
+        assert local.back_up(file) == 0
+        store.add("plan", "bad")
+        for _ in range(2):
+            assert local.restore(file, "--overwrite") == 0
+        assert (store.load("plan").texts, store.load("plan").sequence) == (["good"], 3)
+    assert local.restore(file) == 0
+
+
+def test_the_backup_of_a_directory_has_its_applications(tmp_path: Path, file: Path, capsys: Output) -> None:
+    with CombinedSite(tmp_path, "sqlite", "old") as old, old.machine("operator"):
+        with laila.SharedArtifactStore(old.jobs.application("shop"), secret=old.accepted) as store:
+            store.create("plan", "text")
+        assert old.back_up(file) == 0
+    with CombinedSite(tmp_path, "directory", "new") as new, new.machine("operator"):
+        assert new.restore(file, "--without-entries") == 0
+        assert new.back_up(tmp_path / "second", "--json") == 0
+        summary = last_json(capsys)
+        assert (summary["artifacts"], summary["applications"], summary["notes"]) == (1, ["shop"], [])

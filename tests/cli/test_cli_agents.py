@@ -14,6 +14,7 @@ import pytest
 
 from laila.agents import DistributedAgent
 from laila.artifacts import TrustSet, create_maif
+from laila.cli.main import main
 from laila.system.identity import Identity
 from laila.system.secret import new_secret
 from tests.support.running_nodes import laila
@@ -205,3 +206,10 @@ def test_tasks_are_listed_and_removed(tmp_path: Path) -> None:
         found = json.loads(shop.run(*remove, "--older-than", "0", "--json"))
         assert found["removed"] == {"finished": ["task-1"], "expired": ["worker-2"]}
         assert [task["task_id"] for task in shop.first.tasks()] == ["held", "poison", "task-2"]
+
+
+@pytest.mark.parametrize("options", [[], ["--all"]])
+def test_a_task_that_was_given_up_is_an_error(tmp_path: Path, options: list[str]) -> None:
+    with DistributedAgent("worker", tmp_path / "jobs", max_attempts=1) as worker:
+        worker.run(lambda task: 1 / 0, ["task"])
+    assert main(["results", "task", "--store", str(tmp_path / "jobs"), *options]) == 1

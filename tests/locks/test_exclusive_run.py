@@ -267,6 +267,24 @@ class TestPassingThrough:
             process.terminate()
             assert process.wait(SOON) == -signal.SIGTERM
 
+    def test_it_stops_when_an_editor_stops_its_group(self, directory):
+        """Otherwise the shell gives no prompt. With job control, its `$?` tells that a job has stopped."""
+        terminal, device = pty.openpty()
+        job = [*LAILA_LOCK, "--locks", directory, "--", "sh", "-c", "kill -TSTP 0"]
+        shell = ["setsid", "--ctty", "bash", "-mc", '"$@"; echo "status $?"; fg', "bash", *job]
+        with os.fdopen(terminal, "rb"), os.fdopen(device, "rb"):
+            done = subprocess.run(
+                shell, stdin=device, stdout=subprocess.PIPE, stderr=device, timeout=SOON, check=True
+            )
+        assert f"status {128 + signal.SIGTSTP}" in done.stdout.decode()
+
+    def test_a_script_without_an_interpreter_a_closed_output_and_a_full_log(self, directory, tmp_path):
+        script = tmp_path / "job"
+        script.write_text("sleep 600 & exit 7\n")  # the notice about its child cannot be written
+        script.chmod(0o755)
+        command = ["sh", "-c", '"$@" >&- 2>/dev/full', "sh", *LAILA_LOCK, "--locks", directory, "--", script]
+        assert subprocess.run(command, timeout=SOON, check=False).returncode == 7
+
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="a PID namespace needs root")
 class TestAsFirstProcess:

@@ -277,6 +277,19 @@ def test_the_rows_of_idle_locks_go_and_tokens_rise_although_the_clock_was_set_ba
     assert connect().lock("idle").acquire(0).token > last.token
 
 
+def test_idle_rows_go_although_a_restart_has_lost_the_timer(
+    connect: Connect, pool: MemoryPool, clock: ManualClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    planned: list[Callable[[], None]] = []
+    monkeypatch.setattr(lock_queues, "call_later", lambda _, call: planned.append(call))
+    service = connect()
+    for name in ("idle", "used"):
+        service.lock(name).acquire(0).release()
+    planned.clear()
+    connect().lock("used").acquire(0).release()
+    assert len(planned) == 1
+
+
 def test_full_disks_make_a_lock_unavailable_so_that_a_standby_waits(
     connect: Connect, clock: ManualClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:

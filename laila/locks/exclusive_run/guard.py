@@ -20,6 +20,7 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
+import errno
 import fcntl
 import json
 import math
@@ -318,13 +319,23 @@ def _execute(command: list[str], gate: int) -> NoReturn:
             if signal.getsignal(signal.SIGINT) != signal.SIG_IGN:
                 signal.signal(signal.SIGINT, signal.SIG_DFL)
             signal.pthread_sigmask(signal.SIG_SETMASK, ())
-            os.execvp(command[0], command)  # noqa: S606  # the user's own command
+            _replace_process(command)
     except OSError as error:
         if isinstance(error, FileNotFoundError):
             code = NOT_FOUND
         print(f"laila: cannot run {command[0]}: {error.strerror}", file=sys.stderr, flush=True)
     finally:
         os._exit(code)
+
+
+def _replace_process(command: list[str]) -> None:
+    """Like execvp(3), which unlike Python's function passes a script without `#!` to the shell."""
+    try:
+        os.execvp(command[0], command)  # noqa: S606  # the user's own command
+    except OSError as error:
+        if error.errno != errno.ENOEXEC:
+            raise
+        os.execv("/bin/sh", ["sh", "-c", 'exec "$@"', "sh", *command])  # noqa: S606  # as above
 
 
 def send_message(channel: socket.socket, message: dict[str, Any]) -> None:

@@ -65,6 +65,8 @@ class Wrapper:
                 details = signal.sigwaitinfo(numbers)
                 number = details.si_signo
                 from_terminal = details.si_code == _SI_KERNEL
+                if number in _JOB_CONTROL and details.si_pid in guard.descendants():
+                    from_terminal = True  # an editor reads Ctrl-Z itself, and then stops its whole group
             else:  # macOS does not name the sender
                 number = signal.sigwait(numbers)
                 from_terminal = _is_in_foreground()
@@ -246,7 +248,8 @@ def end_like(exit_code: int) -> int:
     """
     if exit_code >= 0:
         return exit_code
-    sys.stdout.flush()
+    if sys.stdout is not None:
+        sys.stdout.flush()
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))  # it could replace the command's core file
     if -exit_code != signal.SIGKILL:
         signal.signal(-exit_code, signal.SIG_DFL)

@@ -261,7 +261,7 @@ class PrefixWatcher:
         """The steps that return the next entry, or None at the timeout."""
         deadline = deadline_of(self._timeout)
         while not self._ready:
-            future = yield from polling(self._send, self._request, deadline)
+            future = yield from polling(self._send, self._request, deadline, outlasts_rollback=self._resync)
             if self._resync and self._request.cursor and isinstance(future.exception, HistoryCompacted):
                 self._request = self._request._replace(cursor=b"")
                 self._unconfirmed = set(self._seen)

@@ -64,7 +64,7 @@ class RepeatedRead(LongPoll):
             return
         try:
             if not (defer and self._executor.defer(self._run, lambda: order, self._pool)):
-                self._executor.submit(self._run, order, pool=self._pool)
+                self._executor.submit(self._run, order, pool=self._pool, is_poll=True)
         except LailaError as error:
             self.end(error)
 

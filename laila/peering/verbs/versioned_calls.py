@@ -29,6 +29,7 @@ from laila.errors import (
     PeerLost,
     ProtocolError,
     RemoteError,
+    RolledBack,
 )
 from laila.peering.futures import Future
 from laila.peering.verbs.call_future import CallFuture
@@ -173,8 +174,13 @@ def deadline_of(timeout: float | None) -> float:
     return time.monotonic() + timeout
 
 
-def polling(send: Send, request: VersionedRequest, deadline: float) -> Steps[VersionedFuture]:
-    """The steps of one long poll, which return its ended future."""
+def polling(
+    send: Send, request: VersionedRequest, deadline: float, *, outlasts_rollback: bool = False
+) -> Steps[VersionedFuture]:
+    """The steps of one long poll, which return its ended future.
+
+    With `outlasts_rollback`, a store that has gone back counts as an outage, until its operator recovers it.
+    """
     has_warned = False
     while True:
         future = send(request._replace(seconds=min(max(0.0, deadline - time.monotonic()), MAX_HOLD)))
@@ -184,7 +190,8 @@ def polling(send: Send, request: VersionedRequest, deadline: float) -> Steps[Ver
             future.abandon()
         error = future.exception
         left = deadline - time.monotonic()
-        if not (future.resumes and isinstance(error, LailaError) and is_transient(error) and left > 0):
+        is_outage = future.resumes and isinstance(error, LailaError) and is_transient(error)
+        if left <= 0 or not (is_outage or (outlasts_rollback and isinstance(error, RolledBack))):
             return future
         if not has_warned:
             import logging  # imported only after a failure

@@ -7,12 +7,14 @@ import os
 import shutil
 import socket
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
 
+import laila
 from laila import ReplicatedPool, ReplicatedStore
 from laila.errors import (
     BadConfig,
@@ -29,6 +31,7 @@ from laila.system.files import mounts
 from tests.stores.replicated.support import artifact, damage, unchanged
 from tests.stores.shared.child import run
 from tests.support.effort import amount
+from tests.support.waiting import wait_until
 
 LARGE = os.urandom(100_000)
 
@@ -209,6 +212,25 @@ def test_one_rolled_back_directory_loses_nothing(store: ReplicatedStore, places:
         store.save("plan", artifact(place.name))
         roll_back(place)
         assert_whole(store, places, place.name)
+
+
+def test_a_watch_with_resync_waits_until_a_rollback_is_accepted(
+    places: list[Path], caplog: pytest.LogCaptureFixture
+) -> None:
+    with laila.ReplicatedPool(places) as pool, ThreadPoolExecutor(1) as executor:
+        laila.memorize(laila.constant("old", nickname="w/a"), pool=pool).wait()
+        for place in places:
+            shutil.copytree(place, f"{place}-snapshot")
+        for _ in range(10):
+            laila.memorize(laila.constant("lost", nickname="w/a"), pool=pool).wait()
+        watch = laila.watch(prefix="w/", resync=True, timeout=30, pool=pool)
+        assert next(watch).data == "lost"
+        for place in places:
+            roll_back(place)
+        change = executor.submit(next, watch)
+        wait_until(lambda: change.done() or "rolled back" in caplog.text)
+        pool.admin.recover()
+        assert change.result().data == "old"
 
 
 def test_a_rollback_of_all_is_refused_until_it_is_accepted(
