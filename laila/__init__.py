@@ -1,4 +1,4 @@
-"""laila: Python processes as peers that read and write each other's memory over authenticated links.
+"""laila gives Python programs authenticated peers, locks and replicated storage, and a lab to test them under faults.
 
 Wrap a value in an entry, `memorize` it in a pool, and `remember` it by its id or nickname:
 

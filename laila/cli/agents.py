@@ -53,7 +53,7 @@ def _directory(arguments: argparse.Namespace) -> Iterator[AgentDirectory]:
 
 
 @command(
-    "List the agents of a shared directory or a pool, who holds which task, and the tasks that have failed.\n"
+    "List the agents of an application, who holds which task, and the tasks that have failed.\n"
     + _TRUST_HELP,
     "examples:\n  laila agents --store /mnt/shared/coordination\n"
     "  laila agents --store laila://node1:7400/cluster/shop --remove finished --older-than 7d",
@@ -149,8 +149,7 @@ def _agent_row(record: dict[str, Any]) -> list[str]:
 
 
 @command(
-    "List the results in a shared directory or a pool, or print the first result of one task.\n"
-    + _TRUST_HELP,
+    "List the results of an application's tasks, or print the first result of one task.\n" + _TRUST_HELP,
     "examples:\n  laila results --store /mnt/shared/coordination\n"
     "  laila results --store postgresql://laila@db/laila task-001 --wait 60",
     option("[TASK]", "print the result of this task, as JSON"),

@@ -236,7 +236,7 @@ def _selection(arguments: argparse.Namespace) -> dict[str, Any]:
 
 
 @command(
-    "Store a value on a node and print its id.\n" + _ADDRESS_HELP,
+    "Store a value in a pool, and print its id.\n" + _ADDRESS_HELP,
     """examples:
   laila memorize '{"a": [1, 2]}' --pool durable
   laila memorize 42 --nickname answer --store laila://laila:7400/cluster/shop
@@ -260,7 +260,7 @@ def memorize(arguments: argparse.Namespace) -> None:
 
 
 @command(
-    "Print a value stored on a node.\n" + _ADDRESS_HELP,
+    "Print a stored value.\n" + _ADDRESS_HELP,
     """examples:
   laila remember f69bf63a-dc0f-5a54-a7bc-92438d0f83df --pool durable
   laila remember --nickname answer --at node3
@@ -348,7 +348,7 @@ def _not_raw(kind: str) -> BadConfig:
 
 
 @command(
-    "Remove entries from a pool of a node.\n" + _ADDRESS_HELP,
+    "Remove entries from a pool.\n" + _ADDRESS_HELP,
     """examples:
   laila forget f69bf63a-dc0f-5a54-a7bc-92438d0f83df
   laila forget --nickname answer""",
@@ -366,7 +366,7 @@ def forget(arguments: argparse.Namespace) -> None:
 
 
 @command(
-    "List the entries in a pool of a node, with their nicknames, sizes and times.\n" + _ADDRESS_HELP,
+    "List the entries in a pool, with their nicknames, sizes and times.\n" + _ADDRESS_HELP,
     "examples:\n  laila ls\n  laila ls run-7/ --pool durable --at node3 --json\n  laila ls --ids",
     option("[PREFIX]", "list only the entries whose nicknames begin with this"),
     option("--ids", "print only the ids; without a prefix, this is much faster for a large pool"),

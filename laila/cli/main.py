@@ -20,9 +20,15 @@ from laila.cli.output import print_result
 from laila.errors import BadConfig, LailaError, WeakSecret
 from laila.system import macos, startup
 
+SUMMARY = (
+    "laila gives Python programs authenticated peers, locks and replicated storage,\n"
+    "and a lab to test them under faults."
+)
+
 EPILOG = """\
 examples:
   laila init                                          start a project with a cluster and a test
+  laila lab check                                     check peering, locking and replicas under faults
   laila secret new > secret && chmod 600 secret       generate the secret that all nodes share
   laila node --name n1 --secret-file secret           run a node
   laila status                                        show the state of the node on this machine
@@ -32,33 +38,39 @@ examples:
 Every command has its own --help with examples, and --json for scripts.
 """
 
-# name -> (module.command, one line of help); a module is imported only for its own command
-COMMANDS = {
-    "init": ("laila.cli.init.init", "start a project: a cluster, an example service and its test"),
-    "node": ("laila.cli.node.node", "run a node until it is stopped"),
-    "secret": ("laila.cli.secret.GROUP", "generate or rotate the secret that nodes share"),
-    "id": ("laila.cli.identity.node_id", "print the node id of a key, for access rules"),
-    "status": ("laila.cli.status.status", "show the state of a node"),
-    "peers": ("laila.cli.status.peers", "show a node's links to its peers"),
-    "health": ("laila.cli.status.health", "exit 0 if a node is ready, 1 if not"),
-    "may-stop": ("laila.cli.may_stop.may_stop", "exit 0 if the stores keep their quorum without a node"),
-    "memorize": ("laila.cli.entries.memorize", "store a value on a node"),
-    "remember": ("laila.cli.entries.remember", "print a value stored on a node"),
-    "forget": ("laila.cli.entries.forget", "remove entries from a node"),
-    "ls": ("laila.cli.entries.ls", "list the entries in a pool of a node"),
-    "lock": ("laila.cli.lock.lock", "run one active copy of a program, or show who holds a lock"),
-    "volume": ("laila.cli.volume.GROUP", "check whether locking works on a shared volume"),
-    "artifact": ("laila.cli.artifact.GROUP", "show, verify and trace a signed artifact"),
-    "agents": ("laila.cli.agents.agents", "list or clean up the agents and tasks of a shared directory"),
-    "results": ("laila.cli.agents.results", "list or print the results of agents in a shared directory"),
-    "replicas": (
-        "laila.cli.replicas.GROUP",
-        "manage the replicas of a store: status, verify, repair, members",
-    ),
-    "backup": ("laila.cli.backups.GROUP", "back up and restore artifacts, tasks and entries"),
-    "lab": ("laila.cli.lab.GROUP", "test a system under injected faults (needs laila-kit[lab])"),
-    "version": ("laila.cli.main.version", "print the version"),
+# heading -> name -> (module.command, one line of help); a module is imported only for its own command
+_GROUPS = {
+    "start a project, and test it": {
+        "init": ("laila.cli.init.init", "start a project: a cluster, an example service and its test"),
+        "lab": ("laila.cli.lab.GROUP", "test a system under injected faults (needs laila-kit[lab])"),
+    },
+    "run nodes": {
+        "node": ("laila.cli.node.node", "run a node until it is stopped"),
+        "secret": ("laila.cli.secret.GROUP", "generate or rotate the secret, and derive credentials"),
+        "id": ("laila.cli.identity.node_id", "print the node id of a key, for access rules"),
+        "status": ("laila.cli.status.status", "show the state of a node"),
+        "peers": ("laila.cli.status.peers", "show a node's links to its peers"),
+        "health": ("laila.cli.status.health", "exit 0 if a node is ready, 1 if not"),
+        "may-stop": ("laila.cli.may_stop.may_stop", "exit 0 if the stores keep their quorum without a node"),
+        "version": ("laila.cli.main.version", "print the version"),
+    },
+    "look after storage": {
+        "replicas": ("laila.cli.replicas.GROUP", "check, repair, change and upgrade the replicas of a store"),
+        "backup": ("laila.cli.backups.GROUP", "back up and restore artifacts, tasks and entries"),
+        "volume": ("laila.cli.volume.GROUP", "check whether locking works on a shared volume"),
+    },
+    "work with data": {
+        "memorize": ("laila.cli.entries.memorize", "store a value in a pool"),
+        "remember": ("laila.cli.entries.remember", "print a stored value"),
+        "forget": ("laila.cli.entries.forget", "remove entries from a pool"),
+        "ls": ("laila.cli.entries.ls", "list the entries in a pool"),
+        "lock": ("laila.cli.lock.lock", "run one active copy of a program, or show who holds a lock"),
+        "artifact": ("laila.cli.artifact.GROUP", "show, verify and trace a signed artifact"),
+        "agents": ("laila.cli.agents.agents", "list or clean up an application's agents and tasks"),
+        "results": ("laila.cli.agents.results", "list or print the results of tasks"),
+    },
 }
+COMMANDS = {name: entry for commands in _GROUPS.values() for name, entry in commands.items()}
 
 
 def program() -> NoReturn:
@@ -122,9 +134,9 @@ def _without_passwords(message: str, args: Sequence[str]) -> str:
 
 def make_parser(name: str | None) -> Parser:
     """Build the parser for the command `name`, or with None one that only lists the commands. Raises UsageError."""
-    parser = Parser(prog="laila", description="Python processes as peers.", epilog=EPILOG)
+    parser = Parser(prog="laila", usage="laila COMMAND ...", description=_overview(), epilog=EPILOG)
     # Without `prog` argparse would format a usage line, and import shutil for that.
-    commands = parser.add_subparsers(metavar="COMMAND", dest="command", title="commands", prog="laila")
+    commands = parser.add_subparsers(metavar="COMMAND", dest="command", prog="laila", help=argparse.SUPPRESS)
     if name is not None and name not in COMMANDS:
         from laila.node.settings import nearest
 
@@ -132,10 +144,16 @@ def make_parser(name: str | None) -> Parser:
         raise UsageError(f"unknown command {name!r}; {hint}")
     if name is not None:
         _load(name)(commands)
-    else:
-        for each, (_, help_line) in COMMANDS.items():
-            commands.add_parser(each, help=help_line, add_help=False)
     return parser
+
+
+def _overview() -> str:
+    """Return the summary, and the commands in their groups, which argparse cannot show."""
+    lines = [SUMMARY]
+    for heading, commands in _GROUPS.items():
+        lines.append(f"\n{heading}:")
+        lines += [f"  {name:<10}{help_line}" for name, (_, help_line) in commands.items()]
+    return "\n".join(lines)
 
 
 def _run(args: list[str], arguments: argparse.Namespace) -> int:

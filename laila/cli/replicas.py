@@ -356,7 +356,7 @@ def _rate(text: str | None) -> float | None:
 
 GROUP = group(
     "replicas",
-    "Manage the replicas of a ReplicatedStore.\n" + _REPLICA_HELP,
+    "Manage the replicas of a replicated store or pool.\n" + _REPLICA_HELP,
     _EXAMPLES + "\n\nEvery action has its own --help.",
     [status, verify, scrub, recover, history, members, finish_upgrade],
 )

@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING
 from laila.cli.command import Option, option, timeout_option
 from laila.cli.identity import IDENTITY_OPTION, command_connection
 from laila.errors import BadConfig, NotFound
-from laila.pools.schemes import SERVER_KINDS, server_kind
 
 if TYPE_CHECKING:
     from laila.connection.opening import Storage
@@ -122,6 +121,7 @@ def _open_pool(text: str, *, create: bool) -> Pool:
 def _open_whole_pool(text: str, *, create: bool) -> Pool:
     from laila.connection.opening import open_pool
     from laila.node import pools  # `laila secret new` must start quickly
+    from laila.pools.schemes import SERVER_KINDS, server_kind
 
     kind, _, place = text.partition(":")
     if server_kind(text) == "redis":

@@ -17,7 +17,7 @@ import pytest
 
 from laila import errors
 from laila.cli import lab as lab_cli
-from laila.cli.main import COMMANDS
+from laila.cli.main import COMMANDS, SUMMARY
 from tests.support import pages
 from tests.support.pages import ROOT
 
@@ -84,15 +84,26 @@ def test_a_broken_link_a_broken_anchor_and_an_unlisted_page_fail_the_build(tmp_p
     ]
 
 
-def test_the_readme_fits_two_screens_and_has_one_test_and_three_examples() -> None:
+def test_the_readme_fits_two_screens_and_has_an_example_and_a_test() -> None:
     text = pages.read("README.md")
     assert len(text.splitlines()) <= 80 + 24, "and one more screen for the output of ./tools/lab"
     assert "`laila-core`" in text
     marks = [block.mark for block in pages.blocks("README.md") if block.language == "python"]
-    assert marks == ["run", "run", "run", "run by"]
+    assert marks == ["run", "run by"]
     first_screen = "\n".join(text.splitlines()[:40])
     for part in ("(images/)", "(compose/)", "(k8s/)", "(tests/integration/)", "laila.connect("):
         assert part in first_screen
+
+
+def test_one_sentence_says_what_laila_is() -> None:
+    sentence = " ".join(SUMMARY.split())
+    for file in ("README.md", "docs/index.md", "pyproject.toml", "laila/__init__.py"):
+        assert sentence in pages.read(file), file
+
+
+def test_the_index_of_the_findings_lists_each() -> None:
+    listed = re.findall(r"\]\(([\w-]+\.sh)\)", pages.read("findings/README.md"))
+    assert sorted(listed) == sorted(path.name for path in ROOT.glob("findings/*.sh"))
 
 
 def test_the_readme_of_the_tests_lists_every_folder() -> None:
@@ -112,6 +123,7 @@ def test_pages_for_users_name_no_commit_and_no_missed_bar() -> None:
         "README.md",
         "CONTRIBUTING.md",
         "SECURITY.md",
+        "CHANGELOG.md",
         *(f"{top}/README.md" for top in ("compose", "images", "k8s", "tests")),
     ],
 )
