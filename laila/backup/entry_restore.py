@@ -114,7 +114,8 @@ class EntryRestore:
         """Compare variables by what reads return. The bytes of their indexes differ after any merge."""
         highest_versions = set()
         for owner, saved in self._saved_versions.items():
-            head, index = owner.stored_key(), owner.stored_key(INDEX)
+            head = owner.stored_key()
+            index = owner.stored_key(INDEX)
             if index in self._stored_keys and not self._equal.get(index):
                 self._equal[index] = self._latest_of(owner) in (None, max(saved, default=None))
             if saved and head in self._stored_keys and head not in self._equal:

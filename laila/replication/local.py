@@ -458,7 +458,7 @@ class LocalTransport:
         for address in self.listed:
             directory = Directory(Path(address))
             try:
-                directory.require_format()
+                directory.format.check(now=True)
                 identity = directory.stored_identity()
                 if identity is not None and (identity.store or identity.orphaned):
                     self._require_own(directory)

@@ -174,8 +174,10 @@ def test_a_padded_wait_keeps_no_memory() -> None:
             idle.send()
             idle.meet()
         inside = hub.communication
+        link = hub.peers[idle.node_id].link
+        wait_until(lambda: link.serving == 1, "the request to arrive")  # until then, the memory is free too
         wait_until(lambda: inside._budgets.calls.used == inside._server.decoding.used == 0, "free memory")
-        assert hub.peers[idle.node_id].link.serving == 1
+        assert link.serving == 1
 
 
 @pytest.mark.parametrize("greedy", ["link", "pool"])

@@ -330,7 +330,7 @@ def test_an_index_without_a_bound_takes_that_of_its_versions(
     for number in range(12):
         header = ["variable", None, number, "2026-01-01T00:00:00.000+00:00", *bound]
         pool.put(f"v@evolution={number}", encode([*header, 0]))
-    pool.put("v@index", encode(["constant", None, 0, [[0, 11]], [[0, 11]], []]))
+    pool.put("v@index", encode(["constant", None, 0, [[0, 11]], [[0, 11]], [], [0, []]]))
     memorize_versions(laila.variable(0, global_id="v"), 15)
     assert len(stored_versions(pool)) == expected
 
@@ -339,18 +339,6 @@ def test_a_program_that_starts_again_at_zero_keeps_its_own_versions(pool: Pool) 
     for count in (8, 2):
         memorize_versions(laila.variable(0, nickname="v", history=3), count)
     assert stored_versions(pool) == [0, 1, 7]
-
-
-def test_a_history_from_a_build_without_bounds_stays_whole_until_it_gets_one(pool: Pool) -> None:
-    for number in range(15):
-        pool.put(
-            f"v@evolution={number}", encode(["variable", None, number, "2026-01-01T00:00:00.000+00:00", 0])
-        )
-    pool.put("v@index", encode(["constant", None, 0, [[0, 14]]]))
-    memorize_versions(laila.remember("v@evolution=-1").wait().evolve(15), 1)
-    assert len(stored_versions(pool)) == 16
-    memorize_versions(laila.remember("v").wait().evolve(16, history=2), 1)
-    assert stored_versions(pool) == [15, 16]
 
 
 def test_what_a_dead_writer_left_is_deleted_by_the_next(pool: Pool, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -21,6 +21,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, PublicFormat
 
 import laila
+from laila import version
 from laila.lab.drivers import run_registry
 from laila.lab.drivers.docker import engine
 from laila.lab.drivers.docker.engine import CONTROLLER_LABEL, MODE_LABEL, RUN_LABEL, tar_of
@@ -191,7 +192,7 @@ def _listens(address: str) -> bool:
 
 
 def _package() -> bytes:
-    """The checkout's laila, without bytecode."""
+    """The checkout's laila, without bytecode, and with its commit."""
     buffer = io.BytesIO()
     with tarfile.open(fileobj=buffer, mode="w") as archive:
         archive.add(
@@ -199,6 +200,9 @@ def _package() -> bytes:
             "laila",
             filter=lambda entry: None if "__pycache__" in entry.name else entry,
         )
+        stamp = tarfile.TarInfo(f"laila/{version.STAMP.name}")
+        stamp.size = len(version.build())
+        archive.addfile(stamp, io.BytesIO(version.build().encode()))
     return buffer.getvalue()
 
 

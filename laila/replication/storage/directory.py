@@ -109,7 +109,7 @@ class Directory:
         self._incoming = self._metadata / "incoming"
         self.values = Values(self._metadata / "values", self._incoming, self.quarantine)
         self.files = PublishedFiles(root, self.values, self.quarantine)
-        self._format = self._format_at(1)
+        self.format = self._format_at(1)
         self._lock_path = self._metadata / "lock"
         self._subdirectories = self._metadata / "log", self.values.directory, self._incoming, self.quarantine
         self._volume = VolumeGuard(root)
@@ -133,7 +133,7 @@ class Directory:
         self._volume.require()
         if not (self._metadata / "member.json").exists():
             self._prepare()
-        self._format.check()
+        self.format.check()
         descriptor = open_shared(self._lock_path, os.O_RDWR | os.O_NOFOLLOW)
         try:
             if try_flock(descriptor, fcntl.LOCK_EX):
@@ -150,10 +150,6 @@ class Directory:
                 fcntl.flock(descriptor, fcntl.LOCK_UN)  # a forked child may have the descriptor too
             with contextlib.suppress(OSError):
                 os.close(descriptor)
-
-    def require_format(self) -> None:
-        """Raise StorageError if the directory has data in a format that this build does not know."""
-        self._format.check(now=True)
 
     def record_level(self, level: int) -> None:
         """State the format of a level, before the table gets it. A release without that level then touches nothing."""
@@ -179,7 +175,7 @@ class Directory:
 
     def open(self, place: str) -> Storage:
         """Open the log and the table. After an error for which `is_damage` holds, call `note_damage` and try again."""
-        self._format.write()
+        self.format.write()
         self._require_own_host()
         for path in self._subdirectories:
             make_directory(path, below=self.root)
@@ -246,7 +242,7 @@ class Directory:
             reserve.release()
 
     def _prepare(self) -> None:
-        self.require_format()
+        self.format.check(now=True)
         if not self.root.is_dir():
             raise StorageError(
                 f"{self.root} is not a directory; mount its volume, or create an empty directory to have this replica "
@@ -258,7 +254,7 @@ class Directory:
         if mounts.mount_of(self.root).fstype in SMB:
             raise UnsafeVolume(f"{self.root} is on SMB, which cannot hold a replica; use a local disk")
         make_directory(self._metadata, below=self.root)
-        self._format.write()
+        self.format.write()
 
     def _require_own_host(self) -> None:
         """Refuse a directory that belongs to another host.
