@@ -169,7 +169,7 @@ def test_large_envelopes_of_two_links_to_a_stuck_pool_leave_memory_for_others(
 def test_a_padded_wait_keeps_no_memory() -> None:
     fields, _ = VersionedRequest("wait", "never", seconds=20).to_wire(None)
     with node("hub", limits=QUIET) as (hub, listener), hand_moved(listener.port) as idle:
-        idle.session.request(pack_call(Opcode.INVOKE, SERVICE, {**fields, "pad": bytes(MIB)}))
+        idle.session.request(pack_call(Opcode.INVOKE, SERVICE, {**fields, "items": bytes(MIB)}))
         for _ in range(2):  # the offer, then the body
             idle.send()
             idle.meet()
