@@ -181,16 +181,18 @@ class ReplicaSite(TableSite):
             dump.summary.missing[name] = (
                 "its file is not part of the store, because its signer is not trusted"
             )
-        with self._client.snapshot() as (header, snapshot, renew):
+        with self._client.snapshot() as (summary, snapshot, renew):
             dump.keep_alive = renew
-            dump.summary.revision = header.revision
-            dump.total = sum(header.totals.get(space, (0, 0))[0] for space in (ENTRY, FILE, ROW))
+            dump.summary.revision = summary.revision
+            dump.total = sum(summary.totals.get(space, (0, 0))[0] for space in (ENTRY, FILE, ROW))
             _export_snapshot(dump, snapshot)
 
     def skip_revisions(self, revision: int) -> None:
         # The backup's store may have issued any number of revisions after it.
         has_gone_back = self._client.next_change([_NO_ROW], None)[0] < revision
-        self._client.request(SkipTo(ANY, max(revision_floor(), revision + 1), begins_history=has_gone_back))
+        self._client.request(
+            SkipTo(ANY, max(revision_floor(), revision + 1), begins_history=has_gone_back), doubts=[]
+        )
 
     def add(self, artifacts: Sequence[tuple[str, Artifact]]) -> None:
         batch = Batch()

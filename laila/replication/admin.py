@@ -138,7 +138,8 @@ class Admin:
 
         Raises:
             UpgradeRequired: Some members still run an earlier release.
-            QuorumLost: A member does not answer, so its release is unknown.
+            QuorumLost: A member does not answer, so its release is unknown. Unless its `executed` is "no", the level
+                may still rise, so repeat the call instead of rolling back.
         """
         leader = self._leader_status()
         statuses = self._ask_members(GetStatus(ANY))
@@ -156,7 +157,7 @@ class Admin:
                     f"{newest['software']} first"
                 )
         if level > leader["level"]:
-            self._client.request(protocol.RaiseLevel(ANY, level))
+            self._client.request(protocol.RaiseLevel(ANY, level), doubts=[])
         return leader["level"], level
 
     def set_members(self, locations: Replicas, *, progress: Progress | None = None) -> Membership:
@@ -212,7 +213,9 @@ class Admin:
                 )
             if change := _next_change(current, wanted):
                 with contextlib.suppress(MembershipBusy):
-                    self._client.request(protocol.Reconfigure(ANY, leader["membership_index"], change[1]))
+                    self._client.request(
+                        protocol.Reconfigure(ANY, leader["membership_index"], change[1]), doubts=[]
+                    )
                     report(change[0])
                     continue
             time.sleep(timeouts.TICK / 2)
@@ -329,7 +332,7 @@ class Admin:
             time.sleep(timeouts.TICK)
             statuses = self._survey(timeouts.ANSWER)
         if _has_quorum(statuses):
-            self._client.request(protocol.SkipTo(ANY, revision_floor(), begins_history=True))
+            self._client.request(protocol.SkipTo(ANY, revision_floor(), begins_history=True), doubts=[])
             return {"survivor": None, "revision": None, "rebuilt": []}
         answered = {
             status["id"]: (address, status)
@@ -357,6 +360,7 @@ class Admin:
             for member_address, status in answered.values()
             if status is not best and member_address not in gone
         ]
+        _require_level({other: statuses[other] for other in others}, best["level"])
         epoch = (
             max(revision_floor(), best["revision"], *(status["epoch"] for _, status in answered.values())) + 1
         )
@@ -393,6 +397,8 @@ class Admin:
             if refusal := status["refusal"] or self.former_store(former, given_up=restoring):
                 raise MixedReplicas(f"no new store is created on {address}, because {refusal}")
         level = min(status["supported_level"] for status in statuses.values())
+        if not any(map(is_node, addresses)):  # every program is a member, also one of the previous release
+            level = max(1, level - 1)
         first = min(statuses, key=lambda address: statuses[address]["id"])
         try:
             request = protocol.Found(ANY, store, 0, _recorded(statuses, {}), revision_floor(), level=level)

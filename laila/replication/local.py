@@ -36,6 +36,7 @@ from laila.errors import (
     QuorumLost,
     StorageError,
     UnsafeVolume,
+    UpgradeRequired,
 )
 from laila.replication import timeouts
 from laila.replication.addresses import is_node, replicas_command
@@ -391,6 +392,8 @@ class LocalTransport:
             for replica in self._replicas.values():
                 if isinstance(replica.error, UnsafeVolume):  # its data is intact, so it needs no recovery
                     raise replica.error
+                if not members and replica.error is not None and _is_too_new(replica.error):
+                    raise replica.error
             problems = self.problems()
             details = "; ".join(f"{where}: {problem}" for where, problem in problems.items())
             raise QuorumLost(
@@ -526,6 +529,10 @@ class LocalTransport:
                 f"{replicas_command(others, 'members add', outsiders[0])}, or remove it from the list",
                 stacklevel=4,
             )
+
+
+def _is_too_new(error: Exception) -> bool:
+    return isinstance(error, UpgradeRequired) or getattr(error, "reason", "") == "EPROTO"
 
 
 def _require_no_former_store(address: str) -> None:

@@ -16,7 +16,7 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from laila.version import VERSION
-from tests.compatibility import messages, stored_data, surface
+from tests.compatibility import messages, schema, stored_data, surface
 
 GOLDEN = Path(__file__).with_name("golden")
 CHANGELOG = Path(__file__).parents[2] / "CHANGELOG.md"
@@ -54,6 +54,7 @@ def record() -> None:
             _pack(root, target / "data.tar.gz")
         (target / "formats.txt").write_text(formats)
         (target / "messages.txt").write_text(text_of(message_lines()))
+        (target / "schema.txt").write_text(text_of(schema.lines()))
         (target / "surface.txt").write_text(text_of(surface.declared()))
         (target / "outputs.txt").write_text(text_of(surface.observed(root)))
     finally:

@@ -40,34 +40,33 @@ class Sample(NamedTuple):
     decode: Callable[[bytes], object]
 
 
-def samples() -> Iterator[Sample]:
-    yield from _frames()
-    yield from _services()
-    request_decoder = msgspec.msgpack.Decoder(typing.Union[protocol.REQUESTS]).decode  # noqa: UP007
-    for kind in protocol.REQUESTS:
-        yield from _typed("replica request", kind, protocol.encoded, request_decoder)
-    for kind in typing.get_args(Message):
-        yield from _typed("raft message", kind)
-    for kind in (
-        protocol.Delivered,
-        commands.Row,
-        commands.Result,
-        Change,
-        LabelChange,
-        PoolOffer,
-        TableInfo,
-    ):
-        yield from _typed("answer", kind)
-    yield from _typed("table request", LockCall, lambda call: commands.pack(without_defaults(call)))
-    for kind in (
+RECORDS: dict[str, tuple[type, ...]] = {
+    "replica request": protocol.REQUESTS,
+    "raft message": typing.get_args(Message),
+    "answer": (protocol.Delivered, commands.Row, commands.Result, Change, LabelChange, PoolOffer, TableInfo),
+    "table request": (LockCall,),
+    "stored in the log": (
         *typing.get_args(commands.Command),
         *typing.get_args(commands.Operation),
         LogEntry,
         HardState,
-    ):
-        yield from _typed("stored in the log", kind)
-    for kind in (LockQueue, VersionSummary):
-        yield from _typed("stored in a row", kind)
+    ),
+    "stored in a row": (LockQueue, VersionSummary),
+}
+
+
+def samples() -> Iterator[Sample]:
+    yield from _frames()
+    yield from _services()
+    request_decoder = msgspec.msgpack.Decoder(typing.Union[protocol.REQUESTS]).decode  # noqa: UP007
+    for group, kinds in RECORDS.items():
+        for kind in kinds:
+            if group == "replica request":
+                yield from _typed(group, kind, protocol.encoded, request_decoder)
+            elif group == "table request":
+                yield from _typed(group, kind, lambda call: commands.pack(without_defaults(call)))
+            else:
+                yield from _typed(group, kind)
     yield Sample(
         "stored header of a replica's table", Header(offset=1, hash=2, session_floor=3).pack(), Header.unpack
     )

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from laila.version import VERSION
-from tests.compatibility import messages, next_release, stored_data, surface
+from tests.compatibility import messages, next_release, schema, stored_data, surface
 from tests.compatibility.golden_files import GOLDEN, extract, message_lines, text_of
 
 RECORD = "`python -m tests.compatibility.golden_files`"
@@ -39,6 +39,33 @@ def require_recorded(file: str, lines: Iterable[str], advice: str) -> None:
 
 def test_messages_have_not_changed() -> None:
     require_recorded("messages.txt", message_lines(), MESSAGES)
+
+
+def test_fields_defaults_and_shared_names_have_not_changed() -> None:
+    require_recorded("schema.txt", schema.lines(), MESSAGES)
+
+
+@each_release
+def test_the_schema_of_a_release_has_only_grown_and_only_with_the_level(release: Path) -> None:
+    released, current = (
+        set((one / "schema.txt").read_text().splitlines()) for one in (release, GOLDEN / VERSION)
+    )
+    assert sorted(schema.incompatibilities(released, current)) == [], MESSAGES
+
+
+@pytest.mark.parametrize(
+    ("current", "problems"),
+    [
+        ({"level 2", "stored Put.00 key", "call Get.00 key", "call Get.01 new = 0", "stored New.00 key"}, []),
+        ({"level 1", "stored Put.00 key", "call Get.00 key", "call Get.01 new = 0"}, ["added without"]),
+        ({"level 2", "stored Put.00 key", "call Get.00 key", "stored Put.01 new = 0"}, ["a stored record"]),
+        ({"level 2", "stored Put.00 key", "call Get.00 name"}, ["removed or"]),
+    ],
+)
+def test_an_incompatible_schema_is_noticed(current: set[str], problems: list[str]) -> None:
+    found = list(schema.incompatibilities({"level 1", "stored Put.00 key", "call Get.00 key"}, current))
+    assert len(found) == len(problems)
+    assert all(map(str.startswith, found, problems))
 
 
 def test_formats_have_not_changed(tmp_path: Path) -> None:

@@ -11,6 +11,8 @@ from typing import Any
 
 import pytest
 
+from laila import ReplicatedPool
+from laila.errors import LailaError, QuorumLost
 from laila.version import LEVEL, full_version
 from tests.compatibility import next_release
 from tests.compatibility.next_release import NEXT_VERSION
@@ -44,6 +46,13 @@ for call in (
         call("on")
     except UpgradeRequired as error:
         print(error)
+"""
+LONG_READ = """
+import laila
+cluster = laila.connect()
+entries = [laila.constant(bytes(30_000)) for _ in range(100)]
+cluster.memorize(entries).wait()
+assert len(cluster.remember([entry.global_id for entry in entries]).data) == 100
 """
 
 
@@ -163,3 +172,28 @@ def test_an_upgrade_is_finished_only_when_all_members_have_it(nodes: Nodes) -> N
     assert processes.start_current(last).wait() != 0
     assert "upgrade laila" in last.log_text()
     assert {path: path.read_bytes() for path in (last.state / "replica").rglob("*") if path.is_file()} == data
+
+
+def test_an_old_application_reads_much_and_makes_a_backup_after_the_finish(
+    nodes: Nodes, tmp_path: Path
+) -> None:
+    processes = Processes(nodes)
+    processes.upgrade()
+    processes.wait_until_ok()
+    processes.finish()
+    subprocess.run([*processes.python(is_next=False), "-c", LONG_READ], timeout=120, check=True)
+    run(nodes, "backup", "create", str(tmp_path / "backup"), "--store", processes.store)
+
+
+def test_directories_stay_open_to_the_previous_release_until_the_finish(tmp_path: Path) -> None:
+    places = [str(tmp_path / name) for name in "abc"]
+    python = ["env", f"PYTHONPATH={next_release.build(tmp_path / 'next')}", sys.executable, "-P"]
+    create = f"import laila; laila.ReplicatedPool({places})['key'] = 1"
+    subprocess.run([*python, "-c", create], timeout=120, check=True)
+    with ReplicatedPool(places) as pool:
+        pool["key"] += 1
+        finish = ["-m", "laila.cli.main", "replicas", "finish-upgrade", "--store", ",".join(places)]
+        subprocess.run([*python, *finish], timeout=120, check=True)
+        with pytest.raises(LailaError, match="upgrade") as raised:
+            pool["key"] = 3
+        assert not isinstance(raised.value, QuorumLost), "that would advise a recovery"

@@ -189,12 +189,12 @@ class Programs:
             require(self._reckless or not early, "a row has expired early")
 
     def back_up(self, client: Client) -> None:
-        with client.snapshot() as (header, rows, _):
+        with client.snapshot() as (summary, rows, _):
             count = 0
             for _ in rows:
                 count += 1
                 current_thread().sleep(self._chance.expovariate(5))
-        require(count == sum(rows for rows, _ in header.totals.values()), "a backup lacks rows")
+        require(count == sum(rows for rows, _ in summary.totals.values()), "a backup lacks rows")
 
     def open_alone(self, machine: Machine) -> None:
         """Start a program that lists only this member, which has just lost its disk."""

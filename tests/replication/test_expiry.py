@@ -106,7 +106,7 @@ def test_a_call_of_several_requests_waits_only_for_its_own_rows(
 def test_a_read_overtakes_those_that_depend_on_all_rows(world: Cluster) -> None:
     def back_up() -> None:
         with connect(world).snapshot() as snapshot:
-            counts.append(snapshot.header.totals[b"c"][0])
+            counts.append(snapshot.summary.totals[b"c"][0])
 
     begin_expiry(world)
     counts: list[int] = []

@@ -201,8 +201,8 @@ class CatchUp:
         sources = self._sources()
         store = self._directory.identity.store
         self._raft.needs_snapshot = False
-        id, packed, sessions = await self._tasks.ask(sources[0], protocol.OpenSnapshot(store, 0, True))
-        header = Header.unpack(packed)
+        id, summary, sessions = await self._tasks.ask(sources[0], protocol.OpenSnapshot(store, 0, True))
+        header = Header.unpack(summary["header"])
         lease = self._retention.lease(OWN, id)
         self._copying = sources[0], id
         try:

@@ -17,6 +17,7 @@ from laila.errors import (
     BadValue,
     Busy,
     HistoryCompacted,
+    InvalidRequest,
     MixedReplicas,
     NotFound,
     NotLeader,
@@ -50,7 +51,7 @@ from laila.replication.storage.snapshots import Snapshot, snapshot_ended
 from laila.replication.storage.table import PAGE_BYTES, ROW_OVERHEAD, Reader, TableDamaged, size_of
 from laila.replication.storage.values import Values
 from laila.system.keyring import Role
-from laila.version import LEVEL
+from laila.version import LEVEL, full_version
 
 # Each limit is for one role, so that readers can starve neither writers nor members.
 MAX_TASKS = 64
@@ -104,7 +105,8 @@ class Requests:
         if request.required_level() > self._table.header.level:
             raise UpgradeRequired(
                 f"this request needs the compatibility level {request.required_level()}, and the store has "
-                f"{self._table.header.level}; upgrade all members, and run `laila replicas finish-upgrade`"
+                f"{self._table.header.level}; once all members run laila {full_version()}, as this one does, run "
+                "`laila replicas finish-upgrade`"
             )
         task = self._handlers[type(request)](reply, request)
         if task is not None:
@@ -275,7 +277,7 @@ class Requests:
             raise AccessDenied("only a member may read the sessions; that needs the secret")
         return self._new_snapshot(request, self._role)
 
-    async def _new_snapshot(self, request: protocol.OpenSnapshot, role: Role) -> tuple[bytes, bytes, Any]:
+    async def _new_snapshot(self, request: protocol.OpenSnapshot, role: Role) -> tuple[bytes, Any, Any]:
         """Open a snapshot. This needs no quorum, because the member that asks may be needed for one."""
         await self._reach(request.revision)
         leases = [lease for lease in self._retention.snapshots if lease.owner == role]
@@ -291,8 +293,11 @@ class Requests:
         lease.snapshot = Snapshot(self._table.path)
         lease.owner = role
         self._retention.snapshots.append(lease)
-        sessions = lease.snapshot.read(Reader.sessions) if request.with_sessions else ()
-        return id, lease.snapshot.header.pack(), sessions
+        header = lease.snapshot.header
+        summary = {"revision": header.revision, "totals": header.totals}
+        if not request.with_sessions:  # a client may be too old for the stored format of the header
+            return id, summary, ()
+        return id, summary | {"header": header.pack()}, lease.snapshot.read(Reader.sessions)
 
     def _snapshot(self, id: bytes) -> tuple[ValueLease, Snapshot]:
         lease = self._retention.renew(SNAPSHOT, id)
@@ -639,7 +644,9 @@ def _check_parts(
             try:
                 part = decode_part(data)
             except msgspec.DecodeError as error:
-                raise BadValue(f"this is not a valid part of a transaction: {error}") from None
+                raise InvalidRequest.to(
+                    "a replica", f"in a part of its transaction, {error!s:.200}"
+                ) from None
             for operation in part:
                 footprint.add(operation)
                 accesses.add(operation)

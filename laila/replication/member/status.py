@@ -47,6 +47,10 @@ def status_of(member: Member, host: Host) -> dict[str, Any]:
         )
         reason += "".join(f"; {address}: {problem}" for address, problem in problems if problem)
     leader = exchange.contacts.get(raft.leader_id)
+    if state in (BEHIND, REBUILDING) and leader is not None and leader.level > LEVEL:
+        reason += (
+            f"; the leader runs a later release than laila {full_version()}, which the store may need by now"
+        )
     followers = {} if raft.leader is None else raft.leader.followers
     refusal, former = ("", []) if raft.log.last else creation_refusal(member, host)
     earliest_time, latest_time = time_bounds(exchange, host, header)

@@ -21,6 +21,7 @@ from laila.errors import (
     Corrupt,
     LailaError,
     MixedReplicas,
+    NotLeader,
     QuorumLost,
     RolledBack,
     StorageError,
@@ -231,6 +232,18 @@ def test_a_watch_with_resync_waits_until_a_rollback_is_accepted(
         wait_until(lambda: change.done() or "rolled back" in caplog.text)
         pool.admin.recover()
         assert change.result().data == "old"
+
+
+def test_an_unanswered_change_of_the_store_may_still_take_effect(
+    store: ReplicatedStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def to_leader(request: object, deadline: float) -> None:
+        raise NotLeader("the answer was lost", executed="maybe")
+
+    monkeypatch.setattr(store.admin._client, "timeout", 0.01)
+    monkeypatch.setattr(store.admin._client.transport, "to_leader", to_leader)
+    with pytest.raises(QuorumLost, match="may still take effect"):
+        store.admin.recover()
 
 
 def test_a_rollback_of_all_is_refused_until_it_is_accepted(
