@@ -51,8 +51,6 @@ class Discovery:
         self._resolve = resolve
         self._targets: dict[tuple[PeerSource, ListenAddress], Dialer] = {}
         """The dialer of each address, and the item of `peers` that the address comes from."""
-        self._logged: dict[PeerSource, str] = {}
-        """The last failure of each name that is in the log."""
         self._unresolved: dict[PeerSource, str] = {}
         self._found: set[PeerSource] = set()
         self._lock = threading.Lock()
@@ -107,7 +105,7 @@ class Discovery:
         return [f"no peer: {error}" for error in errors if isinstance(error, AuthenticationFailed)]
 
     def view(self) -> list[dict[str, Any]]:
-        """Items for the status page: one per dialed address, and one per name without an answer."""
+        """Items for the status page: one per dialed address, and one per name whose last lookup has failed."""
         with self._lock:
             targets = dict(self._targets)
             unresolved = dict(self._unresolved)
@@ -144,8 +142,7 @@ class Discovery:
         except (OSError, UnicodeError) as error:
             self._lost(source, f"{source.address.host} cannot be resolved: {error}")
             return
-        self._unresolved.pop(source, None)
-        if self._logged.pop(source, None):
+        if self._unresolved.pop(source, None):
             log.info("name resolves", extra={"peer": str(source), "addresses": len(hosts)})
         if len(hosts) > MAX_ADDRESSES:
             log.warning(
@@ -161,12 +158,11 @@ class Discovery:
         self._found.add(source)  # last, so that a name that counts as found has its dialers
 
     def _lost(self, source: PeerSource, reason: str) -> None:
-        if self._logged.get(source) != reason:
-            self._logged[source] = reason
-            log.warning("name does not resolve", extra={"peer": str(source), "reason": reason})
         with self._lock:
-            if not any(at == source for at, _ in self._targets):
-                self._unresolved[source] = reason
+            is_news = self._unresolved.get(source) != reason
+            self._unresolved[source] = reason
+        if is_news:
+            log.warning("name does not resolve", extra={"peer": str(source), "reason": reason})
 
     def _add(self, source: PeerSource, address: ListenAddress) -> None:
         dialer = self._dial(address.host, address.port)

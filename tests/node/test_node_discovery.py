@@ -102,7 +102,7 @@ def test_own_address_is_not_listed_but_keeps_its_dialer(peer: str) -> None:
 
 
 def test_failing_lookup_changes_nothing_and_is_shown() -> None:
-    """A name service that is down costs no link; a name without an answer yet shows up with the reason."""
+    """A name service that is down costs no link; the name shows up with the reason."""
     world = World("dns:nodes:7400")
     world.discovery.resolve_all()
     assert world.discovery.view() == [
@@ -125,7 +125,13 @@ def test_failing_lookup_changes_nothing_and_is_shown() -> None:
             "address": "10.0.0.1:7400",
             "state": "connecting",
             "last_error": "nobody there",
-        }
+        },
+        {
+            "peer": "dns:nodes:7400",
+            "address": None,
+            "state": "unresolved",
+            "last_error": "nodes cannot be resolved: server failure",
+        },
     ]
 
 
