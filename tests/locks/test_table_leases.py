@@ -70,6 +70,13 @@ def test_a_hold_outlives_its_lease(connect: Connect, clock: ManualClock, shared:
     assert connect().lock("a").try_acquire() is None
 
 
+def test_a_process_that_remembers_a_free_lock_does_not_take_it_from_its_new_holder(connect: Connect) -> None:
+    first, second = connect(), connect()
+    first.lock("job").acquire(0).release()
+    with second.lock("job").acquire(0), pytest.raises(LockTimeout):
+        first.lock("job").acquire(0)
+
+
 def test_a_waiter_keeps_its_place_for_longer_than_its_lease(connect: Connect, clock: ManualClock) -> None:
     hold = connect().lock("a").acquire(0)
     first = clock.submit(connect().lock("a").acquire)
