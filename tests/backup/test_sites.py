@@ -7,6 +7,7 @@ import itertools
 import json
 import re
 import shutil
+import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -26,7 +27,6 @@ from laila.pools import MemoryPool, manifest_index
 from laila.pools.ids import is_entry
 from tests.peering.support import node
 from tests.stores.machines import CombinedSite, Site, artifact_with, command
-from tests.support.waiting import wait_until
 
 Output = pytest.CaptureFixture[str]
 
@@ -464,11 +464,13 @@ def test_an_overwrite_restores_a_head_that_is_older_than_the_highest_version(
 
 
 def test_an_overwrite_with_an_expired_variable_leaves_no_later_version(
-    local: CombinedSite, file: Path
+    local: CombinedSite, file: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    save(local, laila.variable("good", nickname="weights", ttl=1.5))
+    save(local, laila.variable("good", nickname="weights", ttl=3600))
     assert local.back_up(file) == 0
-    wait_until(lambda: not laila.exists("weights", pool=local.jobs).data, "the variable to expire")
+    now = time.time
+    monkeypatch.setattr(time, "time", lambda: now() + 7200)
+    assert not laila.exists("weights", pool=local.jobs).data
     later = laila.variable("later", nickname="weights")
     save(local, later)
     save(local, later.evolve("bad"))
