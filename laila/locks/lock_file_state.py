@@ -8,6 +8,8 @@ and lets them go first.
    the disk is local. All requests are in the kernel's queue, so a process that was stopped or died blocks no other.
    Under gevent and eventlet a waiter polls instead. So it does on SMB, where no file is kept open either: after a
    reconnection, the client goes on believing in a lost lock until every descriptor of that file is closed.
+   It also polls on NFSv3, where Linux may give one grant to the blocked requests of several network namespaces
+   (findings/nfs3-grant-wakes-other-namespace.sh).
 3. Beside that thread, a waiter also tries by itself every RETRY_INTERVAL seconds: some file systems wake blocked
    requests late.
 4. While others read and a writer waits for them, a new reader stays out until that writer was served, has left, or has
@@ -50,6 +52,8 @@ from laila.system.green_threads import threads_are_green
 from laila.system.mutex import interrupt_ends_waits
 
 _LOCKS = Path("/proc/locks")
+_NFS3 = "nfs"
+"""The type of a mount of NFSv3. That of NFSv4 is "nfs4"."""
 
 
 def parse_proc_locks(lines: list[str], device: int, inode: int) -> tuple[int, set[int]]:
@@ -262,6 +266,9 @@ class LockFileState:
         if file.record_lock is not None:
             file.close()
             return self._poll(shared)
+        if file.fstype == _NFS3:
+            self._recycle(file)
+            return self._poll(shared)
         try:
             flock(file.fd, LOCK_SH if shared else LOCK_EX)
         except OSError as error:
@@ -269,7 +276,7 @@ class LockFileState:
         return file
 
     def _poll(self, shared: bool) -> LockFile:
-        """Do what `block` does by trying repeatedly. A wait in the kernel would stop all greenlets, the holder too."""
+        """Do what `block` does by trying repeatedly, where a wait in the kernel is unsafe or stops all greenlets."""
         pause = _FIRST_POLL
         never = threading.Event()  # it yields even where `time` was not patched
         while (file := self._try(shared)) is None:

@@ -17,7 +17,7 @@ import threading
 import time
 import urllib.request
 from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import FIRST_COMPLETED, ThreadPoolExecutor, wait
 from pathlib import Path
 from typing import Any
 
@@ -99,6 +99,26 @@ def test_waiters_get_the_lock_in_turn(clients: tuple[Client, Client], place: Pat
         assert token == last if shared else token > last
         last, holder, waiter = token, waiter, holder
     holder(release)
+
+
+def test_two_waiters_on_one_kernel_do_not_both_get_the_lock(
+    machines: Machines, clients: tuple[Client, Client], place: Path
+) -> None:
+    """New clients number their requests alike, and the clients of one kernel share its list of blocked requests."""
+    holder = clients[0]
+    holder(acquire, place, TIMEOUT)
+    waiters = {}
+    for client in (machines.client(), machines.client()):
+        waiters[client.begin(acquire, place, TIMEOUT)] = client
+    time.sleep(3)  # until both wait
+    holder(release)
+    (first,) = wait(waiters, TIMEOUT, FIRST_COMPLETED).done
+    first_holder = waiters.pop(first)
+    ((second, second_holder),) = waiters.items()
+    assert not wait([second], 1).done
+    first_holder(release)
+    assert second.result(TIMEOUT) > first.result()
+    second_holder(release)
 
 
 def test_a_new_reader_waits_for_an_earlier_writer(
