@@ -304,7 +304,8 @@ class Transfers:
         incoming = lease.uploads.get(key) or IncomingValue(self._values.temporary(), *key)
         # No client sends so far ahead, so another leader has answered the pieces in the gap.
         gap = request.offset - incoming.received
-        if gap > MAX_WINDOW or (gap > 0 and len(incoming.ahead) >= _MAX_OPEN):
+        has_gap = gap > MAX_WINDOW or (gap > 0 and len(incoming.ahead) >= _MAX_OPEN)
+        if has_gap or lease.has_ended:  # it may have ended while this piece waited for the previous one
             raise NotFound("the upload was interrupted; send the value again")
         if key not in lease.uploads and len(lease.uploads) >= _MAX_OPEN:
             raise Busy(f"this upload has {_MAX_OPEN} incomplete values; complete those first")
