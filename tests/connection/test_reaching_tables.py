@@ -70,11 +70,10 @@ def test_calls_are_repeated_until_an_outage_has_lasted_too_long(monkeypatch: pyt
 
 
 def test_nodes_with_pools_of_their_own_are_refused() -> None:
-    with (
-        serving(MemoryPool(), MemoryPool()) as (address, _),
-        pytest.raises(BadConfig, match="a pool that all nodes share"),
-    ):
-        open_table(address, SECRET)
+    with serving(MemoryPool(), MemoryPool()) as (address, _):
+        for _ in range(10):  # either node may answer first
+            with pytest.raises(BadConfig, match=r"not the same at \S+, \S+; use a pool that all nodes share"):
+                open_table(address, SECRET)
 
 
 def connect_to_all(nodes: list[laila.Policy]) -> None:

@@ -141,6 +141,32 @@ def test_a_stop_fails_no_write_that_waits_for_the_other_members(
         assert peer.remember(nickname="checkpoint").data == value
 
 
+def test_a_peer_hears_that_a_stop_has_prevented_its_writes(
+    nodes: Nodes, cluster: list[Running], client: Policy
+) -> None:
+    """One waits for the other members, and the value of another is still arriving. Both may be sent elsewhere."""
+    node, *others = cluster
+    value = os.urandom(4 << 20)
+    with slow_line(node.port) as line, Policy() as slow_client:
+        fast = client.peers[client.add_peer(node.address, nodes.secret)]
+        slow = slow_client.peers[slow_client.add_peer(f"127.0.0.1:{line.port}", nodes.secret)]
+        for other in others:
+            hold(other, ".laila/incoming")
+        waiting = fast.memorize(constant(value, nickname="waiting"))
+        waiting.detach()
+        await_held(others[0])
+        sent = line.forwarded["up"]
+        line.up = 30_000
+        arriving = slow.memorize(constant(value, nickname="arriving"))
+        arriving.detach()
+        wait_until(lambda: line.forwarded["up"] > sent + 30_000, "the transfer")
+        assert node.stop() == 0
+        line.up = None
+        for other in others:
+            release(other)
+        assert (waiting.exception.executed, arriving.exception.executed) == ("no", "no")
+
+
 @pytest.mark.parametrize(
     ("victim", "size"), [(1, 4 << 20), pytest.param(0, SPOOLED, marks=pytest.mark.thorough)]
 )

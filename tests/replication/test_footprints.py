@@ -15,13 +15,14 @@ from unittest.mock import Mock
 import pytest
 
 from laila import ReplicatedPool
-from laila.errors import Busy
+from laila.errors import Busy, HistoryCompacted
 from laila.replication import protocol, timeouts
 from laila.replication.commands import Put, Row, Transaction
-from laila.replication.member.footprint import footprint_of, rows_within
+from laila.replication.member.footprint import footprint_of, removals_within, rows_within
 from laila.replication.member.state_machine import StateMachine
 from laila.replication.protocol import ANY
 from laila.replication.storage import pages, table
+from laila.replication.storage.history import Position
 from laila.replication.storage.table import Header, TableFile
 from tests.replication.cluster import Cluster
 from tests.replication.programs import connect, put
@@ -80,6 +81,27 @@ def test_the_history_is_trimmed_as_fast_as_the_space_allows(opened: TableFile, o
         if not opened.history.is_due(now):
             break
     assert not opened.database.execute("SELECT count(digest) FROM history").get
+
+
+def test_changes_of_labels_that_were_trimmed_are_not_passed_over(opened: TableFile) -> None:
+    opened.history.add(row(10), 2, 0.0, removed=True)
+    opened.history.trim(2, 2 * timeouts.HISTORY, 10)
+    assert opened.history.labelled(b"", b"\xff", 2, Position(0, b""), 10) == []
+    with pytest.raises(HistoryCompacted):
+        opened.history.labelled(b"", b"\xff", 1, Position(0, b""), 10)
+
+
+def test_a_step_removes_only_the_rows_for_which_there_is_space(opened: TableFile) -> None:
+    rows = [row(1000) for _ in range(2000)]
+    for stored in rows:
+        opened.put(stored)
+    logged(opened)
+    keys = [stored.key for stored in rows]
+    assert removals_within(1 << 30, keys, opened).keys == tuple(keys)
+    step = removals_within(MIB, keys, opened)
+    assert step.lacks_space
+    assert 0 < len(step.keys) < len(keys)
+    assert step.footprint <= MIB
 
 
 def test_a_damaged_page_in_the_log_stops_a_checkpoint_before_it_begins(opened: TableFile) -> None:
