@@ -18,6 +18,7 @@ import time
 import urllib.request
 from collections.abc import Callable, Iterator
 from concurrent.futures import FIRST_COMPLETED, ThreadPoolExecutor, wait
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -401,8 +402,9 @@ def test_sqlite_is_refused(clients: tuple[Client, Client], place: Path) -> None:
 # -- agents and replicas
 
 
-def agent(place: Path, name: str, method: str, *arguments: Any) -> Any:
-    return getattr(kept(DistributedAgent, name, place, secret=SECRET, expiry=600), method)(*arguments)
+def agent(place: Path, name: str, method: str, *arguments: Any, **options: Any) -> Any:
+    kept_agent = kept(DistributedAgent, name, place, secret=SECRET, expiry=600)
+    return getattr(kept_agent, method)(*arguments, **options)
 
 
 def add_in_locked_block(place: Path, text: str) -> list[str]:
@@ -431,7 +433,7 @@ def test_agents_see_what_they_have_looked_for(clients: tuple[Client, Client], pl
     assert not first(agent, place, "a", "claim_task", "task")
     second(agent, place, "b", "publish_result", "task", {"done": True})
     assert first(agent, place, "a", "get_result", "task") is not None
-    assert first(agent, place, "a", "remove_tasks", "finished") == ["task"]
+    assert first(partial(agent, older_than=0), place, "a", "remove_tasks", "finished") == ["task"]
     assert second(agent, place, "b", "pending_tasks", ["task"]) == ["task"]
     assert second(agent, place, "b", "claim_task", "task")
     second(agent, place, "b", "deregister")
