@@ -86,9 +86,8 @@ class PodPackets(Packets):
 
     @cached_property
     def _services(self) -> list[Any]:
-        cluster = self._pods.cluster
-        listed = cluster.request("list Services", cluster.core.list_namespaced_service, self._pods.namespace)
-        return [item.spec for item in listed.items if item.spec.selector and item.spec.ports]
+        listed = self._pods.list_objects("Services", self._pods.cluster.core.list_namespaced_service)
+        return [item.spec for item in listed if item.spec.selector and item.spec.ports]
 
 
 class PodRelays(Relays):

@@ -82,8 +82,8 @@ class NamespaceClaims(VolumeClaims):
         return self._cluster.find(f"find the claim {name}", read, name, self._pods.namespace)
 
     def _users(self, name: str) -> list[Any]:
-        listed = self._cluster.request("list pods", self._core.list_namespaced_pod, self._pods.namespace)
-        return [pod for pod in listed.items if name in _mounted(pod).values()]
+        listed = self._pods.list_objects("pods", self._core.list_namespaced_pod)
+        return [pod for pod in listed if name in _mounted(pod).values()]
 
     def _blank_copy(self, claim: Any) -> dict[str, Any]:
         data = self._cluster.api.sanitize_for_serialization(claim)

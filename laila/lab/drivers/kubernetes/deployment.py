@@ -62,7 +62,7 @@ class PodDeployment(Deployment):
 
     def storage(self, name: str) -> Mapping[str, Storage]:
         spec = self._pods.get(name).spec
-        container = self._container(name)
+        container = self._pods.container_spec(name)
         volumes = {volume.name: volume for volume in spec.volumes or ()}
         system = self._driver.topology.system
         program = "" if system is None else system.name
@@ -159,7 +159,7 @@ class PodDeployment(Deployment):
         return dict(self._cluster.api.sanitize_for_serialization(pod.spec))
 
     def access(self, application: Application, node: str, path: str) -> str:
-        container = self._cluster.api.sanitize_for_serialization(self._container(node))
+        container = self._cluster.api.sanitize_for_serialization(self._pods.container_spec(node))
         secrets = references.secrets_at(self._plain_spec(self._pods.get(node)), container, path)
         pod = self._other_pods[application.key]["spec"]
         contents = [words[0] for one in secrets if (words := self.secret(*one).split())]
@@ -237,7 +237,7 @@ class PodDeployment(Deployment):
         return {NAMESPACE_NAME: name}
 
     def _list(self, what: str, request: Any, **options: str) -> list[Object]:
-        items = self._cluster.request(f"list {what}", request, self._pods.namespace, **options).items
+        items = self._pods.list_objects(what, request, **options)
         return list(map(self._cluster.api.sanitize_for_serialization, items))
 
     def open_application(self, entrance: Entrance, argv: Sequence[str]) -> LineChannel:
@@ -247,7 +247,7 @@ class PodDeployment(Deployment):
     def _create_application(self, labels: Mapping[str, str]) -> None:
         name = self._driver.topology.system_names[0]
         node = self._pods.get(name).spec
-        container = self._container(name)
+        container = self._pods.container_spec(name)
         users = (
             context.run_as_user for context in (container.security_context, node.security_context) if context
         )
@@ -293,7 +293,7 @@ class PodDeployment(Deployment):
         pod = self._pods.get(name)
         if self._driver.borrowed or pod.metadata.uid in self._limits:
             return self._limits.get(pod.metadata.uid, NodeLimits())
-        container = self._container(name)
+        container = self._pods.container_spec(name)
         limits = container.resources.limits or {}
         memory = int(_quantity(limits.get("memory", "0")))
         raised = {"memory": str(memory + CLIENT_MEMORY)} if memory else {}
@@ -356,11 +356,6 @@ class PodDeployment(Deployment):
             if status is not None and (status.restart_count or status.state.terminated):
                 hints.append("the pods have no `fsGroup`, so their volumes and Secrets belong to root")
         return hints
-
-    def _container(self, name: str) -> Any:
-        return next(
-            one for one in self._pods.get(name).spec.containers if one.name == self._pods.container(name)
-        )
 
     def _status(self, name: str) -> Any:
         return pod_status.status_of(self._pods.find(name), self._pods.container(name))

@@ -308,9 +308,7 @@ class PodFiles(Files):
             return state
         spec = self._pods.get(name).spec
         claims = {volume.name for volume in spec.volumes or () if volume.persistent_volume_claim}
-        container = next(
-            candidate for candidate in spec.containers if candidate.name == self._pods.container(name)
-        )
+        container = self._pods.container_spec(name)
         paths = [str(mount.mount_path) for mount in container.volume_mounts or () if mount.name in claims]
         if len(paths) != 1:
             mounts = ", ".join(paths) or "no claim"

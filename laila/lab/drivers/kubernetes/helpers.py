@@ -91,16 +91,12 @@ class HelperPods:
 
     def _required_limits(self) -> dict[str, str]:
         """Return the limits that a quota demands, and for which the namespace has no default."""
-        cluster = self._cluster
-        namespace = self._pods.namespace
         if self._pods.denied([("list", "", "resourcequotas"), ("list", "", "limitranges")]):
             return {}
-        quotas = cluster.request("list quotas", cluster.core.list_namespaced_resource_quota, namespace)
-        ranges = cluster.request("list limit ranges", cluster.core.list_namespaced_limit_range, namespace)
-        counted = {name for quota in quotas.items for name in quota.spec.hard or ()}
-        defaults = {
-            name for item in ranges.items for limit in item.spec.limits for name in limit.default or ()
-        }
+        quotas = self._pods.list_objects("quotas", self._cluster.core.list_namespaced_resource_quota)
+        ranges = self._pods.list_objects("limit ranges", self._cluster.core.list_namespaced_limit_range)
+        counted = {name for quota in quotas for name in quota.spec.hard or ()}
+        defaults = {name for item in ranges for limit in item.spec.limits for name in limit.default or ()}
         return {name: _LIMITS[name] for name in _LIMITS.keys() - defaults if f"limits.{name}" in counted}
 
     def create(self, template: Object) -> Any:
@@ -204,10 +200,8 @@ class HelperPods:
             return []
         request = self._cluster.batch.list_namespaced_job
         selector = f"{RUN_LABEL}={self._driver.run.run_id}"
-        jobs = self._cluster.request(
-            "list its helpers", request, self._pods.namespace, label_selector=selector
-        )
-        return [job.metadata.name for job in jobs.items]
+        jobs = self._pods.list_objects("its helpers", request, label_selector=selector)
+        return [job.metadata.name for job in jobs]
 
     def _find(self, purpose: str) -> Any | None:
         for pod in self._pods.all():

@@ -167,15 +167,12 @@ class MachineHelpers:
         Each new policy selects the same pods and directions as an existing one, so it isolates no further pod.
         """
         cluster = self._cluster
-        namespace = self._pods.namespace
         ports = [
             {"protocol": protocol, "port": PROBE_PORTS[0], "endPort": PROBE_PORTS[-1]}
             for protocol in ("TCP", "UDP")
         ]
         request = cluster.networking.list_namespaced_network_policy
-        for policy in cluster.request(
-            "list policies", request, namespace, label_selector=f"!{RUN_LABEL}"
-        ).items:
+        for policy in self._pods.list_objects("policies", request, label_selector=f"!{RUN_LABEL}"):
             spec = {
                 "podSelector": cluster.api.sanitize_for_serialization(policy.spec.pod_selector) or {},
                 "policyTypes": policy.spec.policy_types,

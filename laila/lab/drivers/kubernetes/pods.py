@@ -97,6 +97,10 @@ class NodePods:
             return named
         return str((pod.metadata.annotations or {}).get(DEFAULT_CONTAINER) or pod.spec.containers[0].name)
 
+    def container_spec(self, name: str) -> Any:
+        """Return the part of its pod's spec that describes the node's container."""
+        return next(one for one in self.get(name).spec.containers if one.name == self.container(name))
+
     def container_id(self, name: str) -> str:
         """Return the id of the node's container; empty unless the kubelet reports it as running."""
         return pod_status.container_id(self.find(name), self.container(name))
@@ -118,6 +122,10 @@ class NodePods:
             return ""
         service = self.cluster.find("find a Service", read, spec.subdomain, self.namespace)
         return f"{spec.hostname}.{spec.subdomain}" if service and service.spec.cluster_ip == "None" else ""
+
+    def list_objects(self, what: str, request: Callable[..., Any], **options: str) -> list[Any]:
+        """Call one of the client's `list_namespaced_…` methods for this namespace, and return the items."""
+        return list(self.cluster.request(f"list {what}", request, self.namespace, **options).items)
 
     def denied(self, permissions: Iterable[Permission]) -> str:
         """Say which of these permissions the user lacks in this namespace; empty if none. Cached."""

@@ -95,10 +95,7 @@ def _list(pods: NodePods, kind: str, request: Any) -> list[Any]:
     """List the user's objects of a kind. Without the right to list them, there are taken to be none."""
     if pods.denied([("list", "batch" if kind == "Job" else "apps", f"{kind.lower()}s")]):
         return []
-    listed = pods.cluster.request(
-        f"list each {kind}", request, pods.namespace, label_selector=f"!{RUN_LABEL}"
-    )
-    return list(listed.items)
+    return pods.list_objects(f"each {kind}", request, label_selector=f"!{RUN_LABEL}")
 
 
 def _unfinished_jobs(pods: NodePods, jobs: Sequence[Any]) -> Iterator[_Unready]:
