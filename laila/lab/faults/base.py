@@ -5,9 +5,9 @@ is an error of the lab, never a pass. Every change is written to the journal bef
 if this process is killed.
 
 A fault is three classes deep (`Fault`, `NodeFault` or `NetworkFault`, the kind), and owns its helpers, such as
-`NodeProcesses`. Four families have one more level: pod faults, mount faults, file damage, and network faults that are
-proven by a number. Each family is in one file, and its kinds differ in a method name, a script or a measurement. A
-helper object would only add forwarding methods there.
+`NodeProcesses`. Five families have one more level: pod faults, mount faults, limits, file damage, and network faults
+that are proven by a number. Each family is in one file, and its kinds differ in a method name, a script or a
+measurement. A helper object would only add forwarding methods there.
 """
 
 from __future__ import annotations

@@ -16,7 +16,7 @@ import contextlib
 import time
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, ClassVar
 
 from laila.errors import LabError, LailaError
 from laila.lab.drivers.base import Driver, ExitStatus, NodeState, require_state
@@ -78,34 +78,38 @@ _FREE_AFTER = 16
 """Free descriptors that a process must have after healing."""
 
 
-def _limits_of(usage: Mapping[str, Usage], *limits: str) -> dict[str, Any]:
-    """The facts for `_restore_limits`: these limits of each node, as arguments of `ResourceLimits.limit`."""
-    values = {
-        name: {limit: getattr(was, f"{limit}_limit") for limit in limits} for name, was in usage.items()
-    }
-    return {"limits": values}
+class _LimitFault(NodeFault):
+    """Lower limits of the nodes' control groups."""
 
-
-def _restore_limits(driver: Driver, facts: Mapping[str, Any], kind: str) -> None:
-    """Restore the limits, and start the nodes that died of them."""
-    for name, limits in facts.get("limits", {}).items():
-        driver.require(ResourceLimits).limit(name, **limits)
-    restart_exited(driver, facts, kind)
-
-
-class OutOfMemory(NodeFault, kind="oom"):
-    """Nodes run out of memory and are killed by the kernel; healing restarts them."""
-
-    mib = Option(16, "the memory allowed beyond current usage", " MiB", 8, 4096)
-    kills_clients = True
     may_stop_nodes = True
     capability = ResourceLimits
+    limits: ClassVar[tuple[str, ...]]
+    """The limits that change, as arguments of `ResourceLimits.limit`."""
 
     def _snapshot(self, name: str) -> Usage:
         return self.driver.require(ResourceLimits).usage(name)
 
     def _facts(self) -> dict[str, Any]:
-        return _limits_of(self._baseline, "memory", "swap")
+        values = {
+            name: {limit: getattr(was, f"{limit}_limit") for limit in self.limits}
+            for name, was in self._baseline.items()
+        }
+        return {"limits": values}
+
+    @classmethod
+    def undo(cls, driver: Driver, facts: Mapping[str, Any]) -> None:
+        """Restore the limits, and start the nodes that died of them."""
+        for name, limits in facts.get("limits", {}).items():
+            driver.require(ResourceLimits).limit(name, **limits)
+        restart_exited(driver, facts, cls.kind)
+
+
+class OutOfMemory(_LimitFault, kind="oom"):
+    """Nodes run out of memory and are killed by the kernel; healing restarts them."""
+
+    mib = Option(16, "the memory allowed beyond current usage", " MiB", 8, 4096)
+    kills_clients = True
+    limits = ("memory", "swap")
 
     def _inject_all(self) -> None:
         in_parallel(self._inject_into, self.nodes)  # it takes seconds to use up the memory
@@ -157,22 +161,11 @@ class OutOfMemory(NodeFault, kind="oom"):
         most = f"{now.memory_limit / _MIB:.0f} MiB" if now.memory_limit else "all memory"
         return f"{name} runs as {incarnation(self.driver, name)} and may use {most}"
 
-    @classmethod
-    def undo(cls, driver: Driver, facts: Mapping[str, Any]) -> None:
-        _restore_limits(driver, facts, cls.kind)
 
-
-class NoProcesses(NodeFault, kind="pids"):
+class NoProcesses(_LimitFault, kind="pids"):
     """Nodes cannot start any more processes or threads."""
 
-    may_stop_nodes = True
-    capability = ResourceLimits
-
-    def _snapshot(self, name: str) -> Usage:
-        return self.driver.require(ResourceLimits).usage(name)
-
-    def _facts(self) -> dict[str, Any]:
-        return _limits_of(self._baseline, "pids")
+    limits = ("pids",)
 
     def _inject_into(self, name: str) -> None:
         """Limit the node's processes and threads to their current number."""
@@ -230,10 +223,6 @@ class NoProcesses(NodeFault, kind="pids"):
         self.wait_for(starts, LabError, f"{name} to start a process")
         now = self.driver.require(ResourceLimits).usage(name)
         return f"{name} has {now.pids} processes (limit: {now.pids_limit or 'none'}) and can start more"
-
-    @classmethod
-    def undo(cls, driver: Driver, facts: Mapping[str, Any]) -> None:
-        _restore_limits(driver, facts, cls.kind)
 
 
 @dataclass(frozen=True, slots=True)
