@@ -89,18 +89,16 @@ class DelayRequest(RequestFault, kind="delay-request"):
     """A request is delivered late, by default after its client has timed out."""
 
     ms = Option(0.0, _DELAY, " ms", maximum=_MAX_MS)
+    side: ClassVar[str] = REQUEST
 
     def _action(self) -> Action:
-        return Action("delay", REQUEST, self.ms / 1000)
+        return Action("delay", self.side, self.ms / 1000)
 
 
-class DelayReply(RequestFault, kind="delay-reply"):
+class DelayReply(DelayRequest, kind="delay-reply"):
     """A request is delivered, but its reply is delayed, by default until the client times out."""
 
-    ms = Option(0.0, _DELAY, " ms", maximum=_MAX_MS)
-
-    def _action(self) -> Action:
-        return Action("delay", REPLY, self.ms / 1000)
+    side = REPLY
 
     def measurements(self) -> Mapping[str, float]:
         return {"client_timeout_ms": self._status.client_timeout}
