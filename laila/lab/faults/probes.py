@@ -231,8 +231,6 @@ class PeerProbe:
 
     def _connect(self, timeout: float) -> tuple[float, str] | None:
         """Call `connect_probe` here or on another node. None when that is not possible."""
-        if not self.port:
-            return None
         if self.source == _HERE:
             return connect_probe(self.host, self.port, timeout, own_sources(self.host))
         if self.driver.state(self.source) is not NodeState.RUNNING:

@@ -69,19 +69,19 @@ class Roles:
             self._holders[role] = self._context.rng.sample(holders, len(holders)) if holders[1:] else holders
         return self._holders[role]
 
-    def need(self, role: str, spec: FaultSpec, count: int = 1, but: Collection[str] = ()) -> list[str]:
-        """Wait until `count` nodes other than those in `but` have the role, and return them. Raises Unrecovered."""
+    def need(self, role: str, spec: FaultSpec, but: Collection[str] = ()) -> list[str]:
+        """Wait until nodes other than those in `but` have the role, and return them. Raises Unrecovered."""
 
-        def enough() -> list[str]:
-            candidatesrs = [node for node in self.holders(role) if node not in but]
-            if len(candidatesrs) < count:
+        def candidates() -> list[str]:
+            nodes = [node for node in self.holders(role) if node not in but]
+            if not nodes:
                 del self._holders[role]
-            return candidatesrs if len(candidatesrs) >= count else []
+            return nodes
 
-        if holders := wait_until(enough, timeout := timeout_of(self._context, spec), interval=POLL_INTERVAL):
+        timeout = timeout_of(self._context, spec)
+        if holders := wait_until(candidates, timeout, interval=POLL_INTERVAL):
             return holders
-        few = "no node" if count == 1 else f"fewer than {count} nodes"
-        raise Unrecovered(f"{spec}: {few} had the role {role} for {timeout:g} s ({self.answers(role)})")
+        raise Unrecovered(f"{spec}: no node had the role {role} for {timeout:g} s ({self.answers(role)})")
 
     def vacant(self, spec: FaultSpec) -> str:
         """Return a role targeted by the fault that no node currently has, or an empty string if there is none."""
