@@ -5,7 +5,7 @@ A reader is imported when its protocol is first seen, because every fault agent 
 
 from __future__ import annotations
 
-import importlib
+import pkgutil
 import re
 
 from .base import Observer, Reader
@@ -13,14 +13,15 @@ from .raw import RawReader
 
 LIBRARIES = ("h11", "hpack", "pamqp", "bson")
 """The packages that readers import. They work as pure Python, and are sent to fault agents along with this one."""
+_POSTGRES_OPENING = re.compile(rb"\0\0..\0\x03..[A-Za-z_\x80-\xff]", re.DOTALL)
 _OPENINGS = {
-    "http2": re.compile(rb"PRI \* HTTP/2\.0\r\n"),
-    "http1": re.compile(rb"[A-Z]{3,12} [!-~]+ HTTP/1\.[01]\r\n"),
-    "postgres": re.compile(rb"\0\0..\0\x03..[A-Za-z_\x80-\xff]", re.DOTALL),
-    "redis": re.compile(rb"\*\d+\r\n\$\d+\r\n"),
-    "amqp": re.compile(rb"AMQP\0\0\x09\x01"),
-    "mongodb": re.compile(rb"...\0....\0\0\0\0[\xd4\xdd]\x07\0\0", re.DOTALL),
-    "smtp": re.compile(rb"(?i)(?:EHLO|HELO) [^\n]*\n$"),
+    "http2:Http2Reader": re.compile(rb"PRI \* HTTP/2\.0\r\n"),
+    "http1:Http1Reader": re.compile(rb"[A-Z]{3,12} [!-~]+ HTTP/1\.[01]\r\n"),
+    "postgres:PostgresReader": _POSTGRES_OPENING,
+    "redis:RedisReader": re.compile(rb"\*\d+\r\n\$\d+\r\n"),
+    "amqp:AmqpReader": re.compile(rb"AMQP\0\0\x09\x01"),
+    "mongodb:MongoDbReader": re.compile(rb"...\0....\0\0\0\0[\xd4\xdd]\x07\0\0", re.DOTALL),
+    "smtp:SmtpReader": re.compile(rb"(?i)(?:EHLO|HELO) [^\n]*\n$"),
 }
 _MYSQL_GREETING = re.compile(rb".\0\0\0\x0a\d+\.\d+\.[ -~]+\0", re.DOTALL)
 _PREAMBLE = re.compile(rb"\0\0\0.\x04\xd2\x16[\x2e-\x30]", re.DOTALL)
@@ -34,7 +35,7 @@ def is_preamble(data: bytes) -> bool:
 
 def is_undecided(data: bytes) -> bool:
     """Whether the first bytes of a client may be an incomplete opening of PostgreSQL."""
-    examples = (_OPENINGS["postgres"], b"\0\0\0\x10\0\x03\0\0u"), (_PREAMBLE, b"\0\0\0\x08\x04\xd2\x16\x2f")
+    examples = (_POSTGRES_OPENING, b"\0\0\0\x10\0\x03\0\0u"), (_PREAMBLE, b"\0\0\0\x08\x04\xd2\x16\x2f")
     return any(
         len(data) < len(whole) and opening.match(data + whole[len(data) :]) for opening, whole in examples
     )
@@ -50,9 +51,9 @@ def reader_for(data: bytes, observer: Observer) -> Reader:
 
 def reader_for_greeting(data: bytes, observer: Observer) -> Reader | None:
     """Return the reader for a connection whose server has spoken first, if these bytes show its protocol."""
-    return _load("mysql")(observer) if _MYSQL_GREETING.match(data) else None
+    return _load("mysql:MySqlReader")(observer) if _MYSQL_GREETING.match(data) else None
 
 
 def _load(name: str) -> type[Reader]:
-    reader: type[Reader] = importlib.import_module(f".{name}", __name__).READER
+    reader: type[Reader] = pkgutil.resolve_name(f"{__name__}.{name}")
     return reader

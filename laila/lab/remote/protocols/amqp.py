@@ -175,6 +175,3 @@ class AmqpReader(Reader):
         for call in calls.values():
             call.outcome = Outcome.UNAVAILABLE if call.fails_at or method.name == "Basic.Nack" else Outcome.OK
             self._end(call, "basic.nack" if call.fails_at else method.name.lower())
-
-
-READER = AmqpReader

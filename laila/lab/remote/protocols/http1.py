@@ -175,6 +175,3 @@ class Http1Reader(Reader):
         self._end(call)
         for side in (REPLY, REQUEST) if closes else ():
             self._observer.forward(side, b"", None)
-
-
-READER = Http1Reader

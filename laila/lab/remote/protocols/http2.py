@@ -325,6 +325,3 @@ class Http2Reader(Reader):
         if (call := self._calls.pop(stream, None)) is not None:
             web.note_body(call)
             self._end(call)
-
-
-READER = Http2Reader

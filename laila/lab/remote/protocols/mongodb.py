@@ -255,6 +255,3 @@ class MongoDbReader(Reader):
         if error is _TIME_LIMIT and call.operation and ("autocommit" not in command or call.context):
             error = error | {"errorLabels": ["RetryableWriteError"]}
         return {"ok": 0.0, "errmsg": error["codeName"], **error}
-
-
-READER = MongoDbReader

@@ -316,6 +316,3 @@ class MySqlReader(Reader):
         call.outcome = Outcome.UNAVAILABLE if code in _TRANSIENT else sql.outcome_of(state)
         if code == _DEADLOCK:
             self._status = 0
-
-
-READER = MySqlReader

@@ -265,6 +265,3 @@ class PostgresReader(Reader):
         if tag == "ROLLBACK" and call.control is Control.COMMIT:
             call.control = Control.ROLLBACK
         batch.is_copying = False
-
-
-READER = PostgresReader

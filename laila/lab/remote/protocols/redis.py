@@ -287,6 +287,3 @@ class RedisReader(Reader):
             self._pass(REPLY, length, call)
             self._end(call)
         return True
-
-
-READER = RedisReader

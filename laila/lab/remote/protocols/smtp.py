@@ -89,6 +89,3 @@ class SmtpReader(Reader):
             self._pass(REPLY, reply.end(), call)
         self._end(call)
         return True
-
-
-READER = SmtpReader
