@@ -9,7 +9,7 @@ from __future__ import annotations
 import random
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn, TypeVar, cast
 
 from laila.lab.checkers.verdict import Judgement
 from laila.lab.drivers.base import Driver, NodeState
@@ -21,6 +21,7 @@ from laila.lab.topology import Topology
 from laila.system.concurrency import in_parallel
 
 T = TypeVar("T")
+S = TypeVar("S", bound=SystemSession)
 
 
 class CheckFailed(Exception):
@@ -64,6 +65,11 @@ class Step:
     always: bool = False
     explanation: str = ""
     disruptive: bool = False
+
+
+def session_step(key: str, title: str, run: Callable[[S], str], explanation: str, **flags: bool) -> Step:
+    """Return a step that is a function of its system's session."""
+    return Step(key, title, lambda context: run(cast("S", context.session)), explanation=explanation, **flags)
 
 
 @dataclass(slots=True)

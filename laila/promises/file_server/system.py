@@ -9,14 +9,14 @@ from __future__ import annotations
 import os
 import shutil
 import subprocess
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import ClassVar, cast
+from typing import ClassVar
 
 from laila.errors import BadConfig, LabError
 from laila.lab.run.session import SystemSession, Thresholds
-from laila.lab.run.steps import Step, StepContext
+from laila.lab.run.steps import Step, StepContext, session_step
 from laila.lab.run.system import System
 from laila.lab.topology import MAX_NODES, NodeSpec, Topology, VolumeSpec
 from laila.promises import SYSTEM_NAME
@@ -25,41 +25,28 @@ from laila.promises.file_server.session import MACHINE, SERVER, SERVER_KINDS, VO
 
 _PATH = f"{os.environ.get('PATH', os.defpath)}:/usr/sbin:/sbin"
 
-
-def _step(
-    key: str, title: str, run: Callable[[FileServerSession], str], explanation: str, **flags: bool
-) -> Step:
-    return Step(
-        key,
-        title,
-        lambda context: run(cast("FileServerSession", context.session)),
-        explanation=explanation,
-        **flags,
-    )
-
-
 STEPS = (
-    _step(
+    session_step(
         "volume",
         "locks on the volume are exclusive",
         steps.volume_is_safe,
         "`laila volume check` must call the volume SAFE.",
         vital=True,
     ),
-    _step(
+    session_step(
         "current",
         "reads see through the clients' caches",
         steps.reads_are_current,
         "A client must see at once that another has created, replaced or removed a file, even if it has just looked.",
     ),
-    _step(
+    session_step(
         "late",
         "the server refuses late writes",
         steps.late_writes_are_refused,
         "After a partition the kernel sends a pending rename again. If the lock has had another holder meanwhile, the "
         "server must refuse it, or that holder's acknowledged writes are erased.",
     ),
-    _step(
+    session_step(
         "faults",
         "kills, a partition and a restart lose nothing",
         steps.faults_lose_nothing,
@@ -67,7 +54,7 @@ STEPS = (
         "must be able to write after each fault.",
     ),
 )
-UNMOUNT = _step("unmount", "stop the clients", steps.unmount, "A client did not stop.", always=True)
+UNMOUNT = session_step("unmount", "stop the clients", steps.unmount, "A client did not stop.", always=True)
 
 
 @dataclass(frozen=True)

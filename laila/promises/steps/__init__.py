@@ -5,13 +5,10 @@ Each step is a function of a `LailaSession` that returns its result as a sentenc
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import replace
-from typing import cast
 
-from laila.lab.run.steps import Step
+from laila.lab.run.steps import Step, session_step
 from laila.lab.run.system import START
-from laila.promises.session import LailaSession
 from laila.promises.stand_ins import LOCK_KEPT, WRITE_KEPT
 from laila.promises.steps import (
     agents,
@@ -26,24 +23,13 @@ from laila.promises.steps import (
     volume,
 )
 
-
-def _step(key: str, title: str, run: Callable[[LailaSession], str], explanation: str, **flags: bool) -> Step:
-    return Step(
-        key,
-        title,
-        lambda context: run(cast("LailaSession", context.session)),
-        explanation=explanation,
-        **flags,
-    )
-
-
 READY: tuple[Step, ...] = (
     replace(
         START,
         title="start nodes and clients",
         explanation="A node or its client did not start. The node's log, linked below, says why.",
     ),
-    _step(
+    session_step(
         "links",
         "every directed link connects",
         links.all_links_connect,
@@ -51,49 +37,49 @@ READY: tuple[Step, ...] = (
         "its advertised address, or that the two did not accept each other's secret.",
         vital=True,
     ),
-    _step(
+    session_step(
         "lists",
         "both ends list each other",
         links.peer_lists_agree,
         "Peering is symmetric: when one node lists another, the other must list it too, whichever node is asked.",
     ),
 )
-CREATE_STORE = _step(
+CREATE_STORE = session_step(
     "create-store",
     "create the replicated store",
     replicas.create_store,
     "The pool `cluster` is in the store, which the first program that opens all of its replicas creates.",
     vital=True,
 )
-MOUNTS = _step(
+MOUNTS = session_step(
     "mounts",
     "all nodes share one volume",
     deployment.volumes_are_shared,
     "A lock excludes only the nodes that mount the same volume, and only a node that can write there can take it.",
     vital=True,
 )
-ONE_STORE = _step(
+ONE_STORE = session_step(
     "store",
     "the replicas form one store",
     deployment.replicas_form_one_store,
     "Nodes give the same answers only as members of one store, and keep them only on storage that outlives them.",
     vital=True,
 )
-USABLE = _step(
+USABLE = session_step(
     "usable",
     "every node is ready",
     deployment.nodes_are_ready,
     "A node that is not ready gets no traffic, and stops a rollout. It gives its own reason.",
     vital=True,
 )
-ONE_SERVER = _step(
+ONE_SERVER = session_step(
     "servers",
     "all nodes use one pool in one server",
     deployment.servers_are_the_same,
     "Stateless nodes give the same answers only if their addresses lead to the same pool of the same server.",
     vital=True,
 )
-APPLICATION = _step(
+APPLICATION = session_step(
     "application",
     "an application can connect",
     applications.application_connects,
@@ -101,7 +87,7 @@ APPLICATION = _step(
     "and the network's rules. The lab's other clients run inside the nodes' containers, and pass none of that.",
     vital=True,
 )
-STARTS = _step(
+STARTS = session_step(
     "starts",
     "the whole deployment starts",
     applications.deployment_starts,
@@ -109,7 +95,7 @@ STARTS = _step(
     "real ones must be able to get their secrets, volumes and networks.",
     vital=True,
 )
-PRIVATE = _step(
+PRIVATE = session_step(
     "private",
     "only the nodes have the secret",
     applications.secret_is_private,
@@ -117,14 +103,14 @@ PRIVATE = _step(
     "a credential.",
     vital=True,
 )
-VISIBLE = _step(
+VISIBLE = session_step(
     "visible",
     "every node reads what it wrote",
     applications.writes_are_visible,
     "An application may reach any node, so every node must serve what it has written to a pool that they share.",
     vital=True,
 )
-LOCK_OUTLASTS_NODE = _step(
+LOCK_OUTLASTS_NODE = session_step(
     LOCK_KEPT,
     "a lock outlasts another node's start",
     replacements.lock_outlasts_a_start,
@@ -132,41 +118,41 @@ LOCK_OUTLASTS_NODE = _step(
     "creates another one, and then two hold the same lock.",
     disruptive=True,
 )
-WRITE_OUTLASTS_NODES = _step(
+WRITE_OUTLASTS_NODES = session_step(
     WRITE_KEPT,
     "a write outlasts all nodes",
     replacements.write_outlasts_all_nodes,
     "After an outage all nodes start again at once, and no other replica can repair what their starts have removed.",
     disruptive=True,
 )
-WITHIN_LIMITS = _step(
+WITHIN_LIMITS = session_step(
     "limits",
     "the nodes kept their limits",
     deployment.limits_were_kept,
     "The lab raises a node's limits for its own clients. Under the real ones, this node would have been killed.",
 )
 PEERING: tuple[Step, ...] = (
-    _step(
+    session_step(
         "memory",
         "work on each other's memory",
         links.work_in_every_direction,
         "A node works on another's memory as on its own. A stored value must come back with the same type and bytes, "
         "its owner must see a replacement, and a forgotten entry must be gone.",
     ),
-    _step(
+    session_step(
         "stranger",
         "refuse the wrong secret",
         crashes.stranger_is_refused,
         "A node that does not know the secret must not get a link, appear in a list of peers, or disturb the others.",
     ),
-    _step(
+    session_step(
         "crash",
         "kill -9 under load, and heal",
         crashes.kill_and_heal,
         "A node may die at any moment. Its peers must notice in time, calls in flight must end with PeerLost, never "
         "with a wrong value or a hang, and the links must come back without help.",
     ),
-    _step(
+    session_step(
         "durable",
         "nothing acknowledged is lost",
         crashes.nothing_is_lost,
@@ -174,26 +160,26 @@ PEERING: tuple[Step, ...] = (
     ),
 )
 VOLUME_STEPS: tuple[Step, ...] = (
-    _step(
+    session_step(
         "volume",
         "locks on the volume are exclusive",
         volume.locks_exclude,
         "Nodes can share files only if locks exclude each other and loads see all writes. An UNSAFE volume is not "
         "the nodes' fault: use another volume, or add a lock service, as the reason says.",
     ),
-    _step(
+    session_step(
         "full",
         "a full volume loses nothing",
         volume.full_loses_nothing,
         "A full volume must refuse writes and keep the old version; when there is space again, writes must succeed.",
     ),
-    _step(
+    session_step(
         "read-only",
         "read-only mounts serve reads",
         volume.read_only_mount_works,
         "A reader on a read-only mount must be able to load all versions, including new ones, and to change none.",
     ),
-    _step(
+    session_step(
         "damage",
         "refuse damage, forgery, rollback",
         volume.damage_is_refused,
@@ -201,13 +187,13 @@ VOLUME_STEPS: tuple[Step, ...] = (
     ),
 )
 PLAIN_VOLUME_STEPS: tuple[Step, ...] = (
-    _step(
+    session_step(
         "removed",
         "removed artifacts are gone",
         volume.removed_artifacts_are_gone,
         "Every node must see immediately that an artifact was created or removed, even with a cache.",
     ),
-    _step(
+    session_step(
         "alive",
         "clock jumps change no agent's state",
         agents.clock_jumps_are_ignored,
@@ -215,20 +201,20 @@ PLAIN_VOLUME_STEPS: tuple[Step, ...] = (
     ),
 )
 REPLICA_STEPS: tuple[Step, ...] = (
-    _step(
+    session_step(
         "majority",
         "a leader alone answers nothing",
         replicas.leader_needs_a_majority,
         "Without a majority, another leader may have taken over. So a leader must neither answer a read nor "
         "acknowledge a write, and a write that its client sends again must take effect once.",
     ),
-    _step(
+    session_step(
         "hurt",
         "damaged replicas are repaired",
         replicas.damage_is_repaired,
         "Bytes that a disk damaged must never be served, must be detected, and must be repaired from other replicas.",
     ),
-    _step(
+    session_step(
         "large",
         "large values meet bad disks",
         large_values.large_values_meet_bad_disks,
@@ -237,13 +223,13 @@ REPLICA_STEPS: tuple[Step, ...] = (
     ),
 )
 MEMBERSHIP_STEPS: tuple[Step, ...] = (
-    _step(
+    session_step(
         "members",
         "change the members under load",
         members.change_under_load,
         "The store must keep working while a member leaves and joins again, even if that member is the leader.",
     ),
-    _step(
+    session_step(
         "disk",
         "replace a disk under load",
         members.replace_disk_under_load,
@@ -255,7 +241,7 @@ NOT_ON_PODS = frozenset({"stranger", "full", "read-only", "alive", "large", "mem
 which nodes that follow their StatefulSet would undo.
 """
 FINAL_STEPS: tuple[Step, ...] = (
-    _step(
+    session_step(
         "inside",
         "no node logged a crash",
         links.no_crash_logged,
