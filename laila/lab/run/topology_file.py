@@ -60,17 +60,6 @@ def _keys_of(kind: type[Any]) -> set[str]:
 _KEYS = (_keys_of(Topology) - {"source", "preparation"}) | _keys_of(SourceKeys)
 
 
-def load(file: str) -> Topology:
-    """Read a TOML file that describes its system completely. Raises BadConfig.
-
-    `laila.promises.topologies.load` also handles built-in topologies and files that name a `system`.
-    """
-    table = parse(read(Path(file)), file)
-    if "system" in table:
-        raise BadConfig(f"{file} names a system: load it with laila.promises.topologies.load")
-    return from_services(table, {} if table.get("nodes") else services_of(table), file)
-
-
 def read(path: Path) -> str:
     """Return the text of a topology file. Raises BadConfig."""
     return read_text(path, "give a topology in TOML", MAX_FILE_BYTES)

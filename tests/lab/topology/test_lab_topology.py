@@ -158,7 +158,6 @@ def test_a_node_may_be_called_stranger(tmp_path: Path) -> None:
     (tmp_path / "compose.yaml").write_text("services:\n  friend: {image: x}\n  stranger: {image: x}\n")
     (tmp_path / "app.toml").write_text(f'compose = "compose.yaml"\n[client]\nargv = ["true"]\n{nodes}')
     assert topologies.load(str(tmp_path / "app.toml")).all_names == ("friend", "stranger")
-    assert topology_file.load(str(tmp_path / "app.toml")).all_names == ("friend", "stranger")
     of_laila = topologies.from_toml(nodes)
     assert (of_laila.names, of_laila.all_names[2:]) == (("friend", "stranger"), ("stranger-0",))
     assert laila_node(of_laila, "stranger").secret == laila_node(of_laila, "friend").secret
