@@ -10,7 +10,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from laila.errors import BadConfig, BadValue
+from laila.errors import BadConfig
 from laila.lab.drivers.compose import file as compose_file
 from laila.lab.run import topology_file
 from laila.lab.run.topology_file import Table
@@ -46,7 +46,6 @@ from laila.promises.short_checks import SHORT_DEAD_AFTER, DeploymentSystem, Prom
 from laila.promises.stateless.system import KINDS, stateless
 from laila.promises.system import STRANGER, LailaSystem
 from laila.system.files.shipped import COMPOSE
-from laila.system.tables import build
 
 _DEFAULT_IMAGE = "laila-node:dev"
 """The image of the compose files, unless LAILA_IMAGE names another."""
@@ -231,10 +230,7 @@ def _service_name(node: Table) -> str:
 
 
 def _settings(node: Table, source: str) -> LailaNode:
-    try:
-        return build(LailaNode, {key: node[key] for key in node.keys() & _LAILA_KEYS}, source)
-    except BadValue as error:
-        raise BadConfig(str(error)) from error
+    return topology_file.build_part(LailaNode, {key: node[key] for key in node.keys() & _LAILA_KEYS}, source)
 
 
 def _port_of(address: str) -> int:

@@ -87,7 +87,7 @@ def from_services(table: Table, services: Table, source: str, narrow: Narrowing 
     """
     if services and not table.get("nodes"):
         table = {**table, "nodes": nodes_of(services)}
-    if (spec := _build(KubernetesSpec, table.get("kubernetes", {}), source)).names_pods and not table.get(
+    if (spec := build_part(KubernetesSpec, table.get("kubernetes", {}), source)).names_pods and not table.get(
         "nodes"
     ):
         from laila.lab.drivers.kubernetes import manifests  # only these topologies need it
@@ -111,13 +111,14 @@ def from_dict(table: Table, *, source: str = "topology", others: bool = False) -
         )
     source_keys = {key: fields.pop(key) for key in _keys_of(SourceKeys) & fields.keys()}
     fields |= {
-        "source": _build(SourceKeys, source_keys, source, others=others).source(),
+        "source": build_part(SourceKeys, source_keys, source, others=others).source(),
         "preparation": preparation,
     }
-    return _build(Topology, fields, source, others=others)
+    return build_part(Topology, fields, source, others=others)
 
 
-def _build(kind: type[T], table: object, source: str, *, others: bool = False) -> T:
+def build_part(kind: type[T], table: object, source: str, *, others: bool = False) -> T:
+    """Build a dataclass from a table of a topology file. Raises BadConfig."""
     try:
         return build(kind, table, source, others=others)
     except BadValue as error:
@@ -174,7 +175,7 @@ def _resolve_kubernetes(table: Table, source: str) -> KubernetesSpec:
     if isinstance(fields, dict):
         single = [key for key in ("manifests", "values") if isinstance(fields.get(key), str)]
         fields = fields | {key: [fields[key]] for key in single}
-    spec = _build(KubernetesSpec, fields, source)
+    spec = build_part(KubernetesSpec, fields, source)
     if spec.confirmed:
         raise BadConfig(f"{source}: a file cannot confirm its own namespace; use --confirm-namespace")
     return replace(
