@@ -79,7 +79,7 @@ def test_programs_like_this_one_are_no_peers(link: NodeClient) -> None:
 
 
 def test_it_says_hello_and_pings(link: NodeClient) -> None:
-    assert ask(link, "hello")["node_id"] == link.own
+    assert ask(link, "hello")["ops"] == list(link.ops)
     assert 0 < ask(link, "ping")["rtt"] < 5
 
 

@@ -46,9 +46,6 @@ class FilesClient(ClientBase):
         self._stores: dict[str, SharedArtifactStore] = {}
         self._steps = self.resources.enter_context(closing(ProbeRunner()))
 
-    def hello(self, request: Request, timeout: float) -> dict[str, Any]:
-        return {**super().hello(request, timeout), "uid": os.getuid(), "device": self.root.stat().st_dev}
-
     def path(self, request: Request, key: str = "path") -> Path:
         """The path of a file in the directory. Raises BadValue for a path outside."""
         relative = request.get(key)

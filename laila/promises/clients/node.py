@@ -11,7 +11,6 @@ import hashlib
 import json
 import os
 import shutil
-import sys
 import time
 from collections.abc import Iterable, Mapping
 from dataclasses import asdict
@@ -99,19 +98,14 @@ class NodeClient(ClientBase):
         own = self.policy.peers[self.own]
         return own if at is None else own.at(self._peer_names.get(at, at))
 
-    def hello(self, request: Request, timeout: float) -> dict[str, Any]:
-        return {**super().hello(request, timeout), "python": sys.version.split()[0], "node_id": self.own}
-
     def memorize(self, request: Request, timeout: float) -> dict[str, Any]:
         """Store entries `{"nickname", "value"}` in one call; returns their ids and fingerprints."""
         named_values = [(item["nickname"], values.make(item["value"])) for item in request["entries"]]
         prints = [values.fingerprint(value) for _, value in named_values]
         entries = [constant(value, nickname=nickname) for nickname, value in named_values]
         node = self.node(request.get("at"))
-        started = time.monotonic()
         node.memorize(entries=entries, pool_nickname=request.get("pool")).wait(timeout)
-        seconds = time.monotonic() - started
-        return {"ids": [entry.global_id for entry in entries], "prints": prints, "seconds": seconds}
+        return {"ids": [entry.global_id for entry in entries], "prints": prints}
 
     def send(self, request: Request, timeout: float) -> dict[str, Any]:
         """Start a `memorize` of one entry, `nickname`, on another node, and return once the local node forwards it.
@@ -132,10 +126,8 @@ class NodeClient(ClientBase):
 
     def remember(self, request: Request, timeout: float) -> dict[str, Any]:
         """Load the entries in `ids`; returns the fingerprints of their values in the same order."""
-        started = time.monotonic()
         got = self._run_on_ids("remember", request, timeout)
-        seconds = time.monotonic() - started
-        return {"prints": [values.fingerprint(value) for value in got], "seconds": seconds}
+        return {"prints": [values.fingerprint(value) for value in got]}
 
     def forget(self, request: Request, timeout: float) -> dict[str, Any]:
         self._run_on_ids("forget", request, timeout)
@@ -257,9 +249,6 @@ class ApplicationClient(NodeClient):
 
     def open(self, options: Mapping[str, str]) -> None:
         self._peer_names = {}
-
-    def hello(self, request: Request, timeout: float) -> dict[str, Any]:
-        return ClientBase.hello(self, request, timeout)
 
     def node(self, at: str | None) -> Any:
         return self._connection
