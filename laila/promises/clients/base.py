@@ -17,7 +17,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from typing import Any, ClassVar
 
-from laila.errors import ArtifactNotFound, BadConfig, BadValue, DeadlineExceeded, LailaError
+from laila.errors import BadConfig, BadValue, DeadlineExceeded, LailaError
 from laila.system import startup
 from laila.system.closable import Closable
 from laila.system.json_lines import LineServer
@@ -134,21 +134,6 @@ def string_field(request: Request, key: str) -> str:
     if not isinstance(value, str):
         raise BadValue(f"`{key}` must be a string, not {value!r}")
     return value
-
-
-def has_artifact(store: Any, how: str, name: str) -> bool:
-    """Whether a shared or replicated store has an artifact, according to its method `how`. Raises BadValue."""
-    if how == "exists":
-        return bool(store.exists(name))
-    if how == "names":
-        return name in store.names()
-    if how not in ("load", "load_cached"):
-        raise BadValue(f"`how` must be exists, names, load or load_cached, not {how!r}")
-    try:
-        getattr(store, how)(name)
-    except ArtifactNotFound:
-        return False
-    return True
 
 
 def encode_name(value: str) -> str:

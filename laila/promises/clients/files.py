@@ -19,9 +19,9 @@ from pathlib import Path
 from typing import Any
 
 from laila.artifacts import Signer, UnsignedWarning, create_maif, default_identity, layout, load_maif
-from laila.errors import BadConfig, BadValue
+from laila.errors import ArtifactNotFound, BadConfig, BadValue
 from laila.locks.volumecheck.steps import ProbeRunner
-from laila.promises.clients.base import ClientBase, Request, has_artifact, option, string_field
+from laila.promises.clients.base import ClientBase, Request, option, string_field
 from laila.stores.shared import SharedArtifactStore
 from laila.system.files.durable_files import replace_durably
 from laila.system.keyring import cluster_keyring
@@ -122,12 +122,21 @@ class FilesClient(ClientBase):
         return {"print": _fingerprint(content), "sequence": artifact.sequence, "signer": artifact.signer}
 
     def find(self, request: Request, timeout: float) -> dict[str, Any]:
-        """Whether the store has the artifact; see `base.has_artifact`."""
-        return {
-            "found": has_artifact(
-                self._store(request), string_field(request, "how"), string_field(request, "name")
-            )
-        }
+        """Whether the store has the artifact, according to its method `how`. Raises BadValue."""
+        store = self._store(request)
+        how = string_field(request, "how")
+        name = string_field(request, "name")
+        if how == "exists":
+            return {"found": store.exists(name)}
+        if how == "names":
+            return {"found": name in store.names()}
+        if how not in ("load", "load_cached"):
+            raise BadValue(f"`how` must be exists, names, load or load_cached, not {how!r}")
+        try:
+            getattr(store, how)(name)
+        except ArtifactNotFound:
+            return {"found": False}
+        return {"found": True}
 
     def forget(self, request: Request, timeout: float) -> dict[str, Any]:
         """Remove an artifact with `store.remove`."""
