@@ -17,9 +17,11 @@ from laila.errors import LabError
 from laila.lab.drivers.base import unsupported_reason
 from laila.lab.drivers.client_connection import OperationResult, RemoteClient
 from laila.lab.drivers.deployment import Deployment, NodeLimits, note_written, uses_real_storage
+from laila.lab.faults.base import FaultContext
 from laila.lab.report.result import Summary
 from laila.lab.run.client import Client, ProgramClient
 from laila.lab.run.client_programs import START_TIMEOUT, ProgramKey
+from laila.lab.run.load import aimed_faults
 from laila.lab.run.session import SystemSession
 from laila.lab.run.steps import SkipStep, StepContext
 from laila.lab.topology import Topology, VolumeSpec
@@ -292,6 +294,10 @@ class LailaSession(SystemSession):
     def durable_pool(self) -> str:
         """The name of the pool whose entries must survive a crash; empty if the nodes have none."""
         return durable_pool(self.topology)
+
+    def fault_context(self) -> FaultContext:
+        """Return the context for faults that a step injects with their proofs."""
+        return aimed_faults(self.context, progress=self.set_status, proof_timeout=self.thresholds.heal_within)
 
     def mark_volume_unsafe(self) -> None:
         """Record that locks on the volume do not exclude each other. The trial shows that without any fault."""

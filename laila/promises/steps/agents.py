@@ -9,7 +9,6 @@ from __future__ import annotations
 import operator
 from collections.abc import Collection
 
-from laila.lab.faults.base import FaultContext
 from laila.lab.faults.clock_faults import ClockSkew
 from laila.lab.faults.schedule import FaultSpec
 from laila.lab.faults.turn_runner import run_turn
@@ -38,16 +37,9 @@ def clock_jumps_are_ignored(session: LailaSession) -> str:
         raise SkipStep(why)
     ahead, behind = session.rng.sample(session.names, 2)
     jumps = [FaultSpec.parse(f"clock:seconds={by}@{node}") for by, node in ((JUMP, ahead), (-JUMP, behind))]
-    fault_context = FaultContext(
-        session.driver,
-        session.names,
-        session.rng,
-        progress=session.set_status,
-        proof_timeout=session.thresholds.heal_within,
-    )
     before = _register(session, "before", LONG)
     _judge(session, before.values(), (), "before the jump")
-    with run_turn(fault_context, jumps) as turns:
+    with run_turn(session.fault_context(), jumps) as turns:
         for turn in turns:
             session.history.event("note", turn.proof, node=turn.nodes[0])
         _judge(

@@ -16,7 +16,6 @@ from typing import Any, NamedTuple
 
 from laila.errors import DeadlineExceeded, LabError, PeerLost
 from laila.lab.drivers.client_connection import OperationResult
-from laila.lab.faults.base import FaultContext
 from laila.lab.faults.probes import written
 from laila.lab.faults.schedule import FaultSpec
 from laila.lab.faults.turn_runner import run_turn
@@ -179,14 +178,7 @@ def full_loses_nothing(session: LailaSession) -> str:
     missed = "not every node loads the last acknowledged version"
     first = kept.create(programs[0])
     session.fail_on(kept.not_loaded(first), f"{missed} before the volume is filled")
-    fault_context = FaultContext(
-        session.driver,
-        names,
-        session.rng,
-        progress=session.set_status,
-        proof_timeout=session.thresholds.heal_within,
-    )
-    with run_turn(fault_context, [FaultSpec("disk-full", {"volume": spec.name})]) as turns:
+    with run_turn(session.fault_context(), [FaultSpec("disk-full", {"volume": spec.name})]) as turns:
         refused, wrong = kept.refused(lambda outcome: outcome.reason in _FULL)
         session.fail_on(wrong, "a create on a full volume was not refused as it should be")
         session.fail_on(kept.not_loaded(first), f"{missed} while it is full")
