@@ -15,6 +15,7 @@ import re
 import time
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import asdict
 from typing import Any, TypeVar
 
 from laila.lab.checkers.locks import ACQUIRE, holds_by_lock
@@ -23,7 +24,7 @@ from laila.lab.checkers.rules import RULE_KINDS
 from laila.lab.history import client_errors
 from laila.lab.history.record import ROLE, ROLE_END, HistorySummary, Invoked
 from laila.lab.report import affected, causes, idle_links
-from laila.lab.report.result import RunResult
+from laila.lab.report.result import RunResult, Tile
 from laila.lab.report.run_folder import ENVIRONMENT, HISTORY, JUNIT, RESULT, SavedRun
 from laila.lab.topology import TEST
 from laila.lab.workloads.protocol import is_method
@@ -278,7 +279,7 @@ def describe_operation(row: Mapping[str, Any]) -> str:
 
 def tiles(result: RunResult) -> list[dict[str, Any]]:
     """Return the headline numbers."""
-    figures: list[dict[str, Any]] = []
+    figures: list[Tile] = []
     if judged := result.judgements:
         counts = Counter(judgement["verdict"] for judgement in judged)
         number = f"{counts[OK]} / {len(judged)}"
@@ -287,16 +288,11 @@ def tiles(result: RunResult) -> list[dict[str, Any]]:
             text = f"histories ok, {counts['illegal']} illegal"
         elif counts[UNKNOWN]:
             text = f"histories ok, {counts[UNKNOWN]} undecided"
-        figures.append(tile(number, text, bool(counts["illegal"])))
+        figures.append(Tile(number, text, bool(counts["illegal"])))
     if operations := sum(result.operations.values()):
-        figures.append(tile(f"{operations:,}", "client operations"))
-    figures += [tile(own.number, own.text, own.bad) for own in result.summary.tiles]
-    return figures
-
-
-def tile(number: str, text: str, bad: bool = False) -> dict[str, Any]:
-    """Return one number with its label."""
-    return {"number": number, "text": text, **({"bad": True} if bad else {})}
+        figures.append(Tile(f"{operations:,}", "client operations"))
+    figures += result.summary.tiles
+    return list(map(asdict, figures))
 
 
 # -- nodes over time --------------------------------------------------------------------------------------
