@@ -44,12 +44,13 @@ from laila.lab.run.step_runner import StepRunner
 from laila.lab.run.steps import Step, StepContext
 from laila.lab.run.system import open_context, system_of
 from laila.lab.topology import Topology
+from laila.system.closable import Closable
 
 ALREADY_RUNNING = "was already running"
 """The text of the first event of each node in a history that begins after the node's start."""
 
 
-class LabController:
+class LabController(Closable):
     """The nodes of one topology, on which any number of plans can run. A context manager.
 
     Creating a lab starts nothing. The nodes start with `start` or with the first `run`.
@@ -268,12 +269,6 @@ class LabController:
         self._closed = True
         self._watchdog.close()
         self.driver.close()
-
-    def __enter__(self) -> LabController:
-        return self
-
-    def __exit__(self, *error: object) -> None:
-        self.close()
 
     # -- between runs
 
