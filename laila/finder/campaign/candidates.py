@@ -36,6 +36,7 @@ from laila.lab.drivers.capabilities import AddressChanges, Disks, Pods
 from laila.lab.faults.pods.base import PodFault
 from laila.lab.faults.schedule import FaultSpec, Schedule, Timing
 from laila.lab.remote.protocols.base import REPLY, REQUEST
+from laila.system.grouping import grouped
 
 SYSTEMATIC = {
     "drop-reply": 8, "drop-request": 8, "fail-request": 4, "restart": 3, "kill": 2, "new-address": 1, "power-loss": 1,
@@ -437,9 +438,7 @@ def _interleaved(
     observed: Sequence[InjectionPoint], nodes: Sequence[str], rng: random.Random
 ) -> list[InjectionPoint]:
     """Shuffle the points, and let the links take turns. Housekeeping comes later, and the workload's own calls last."""
-    links: dict[str, list[InjectionPoint]] = {}
-    for point in rng.sample(observed, len(observed)):
-        links.setdefault(point.link, []).append(point)
+    links = grouped((point.link, point) for point in rng.sample(observed, len(observed)))
     mixed = [point for row in itertools.zip_longest(*links.values()) for point in row if point is not None]
     return sorted(mixed, key=lambda point: (point.source not in nodes, not point.is_work))
 

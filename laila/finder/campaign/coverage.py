@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections import Counter
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -15,6 +15,7 @@ from laila.lab.faults.base import Miss
 from laila.lab.faults.schedule import format_schedule
 from laila.lab.report.result import Record
 from laila.system.display.formatting import quantity
+from laila.system.grouping import grouped
 
 _TIMES = ("from", "injected", "to", "healed")
 _NOT_REACHED = "not reached"
@@ -113,14 +114,14 @@ class Coverage:
 
     def covered(self) -> dict[str, list[str]]:
         """For each kind of fault, the places at which this campaign has covered it."""
-        return _grouped(self._covered)
+        return grouped(self._covered)
 
     def not_covered(self) -> dict[str, list[str]]:
         """For each kind of fault and reason, the planned places at which it was not covered."""
         planned = {(candidate.kind, candidate.location) for candidate in self.agenda.planned.values()}
         gaps = {key: why for key, why in self._gaps.items() if key in planned and key not in self._covered}
         gaps |= {(candidate.kind, candidate.location): _NOT_REACHED for candidate in self.agenda.left}
-        return _grouped((f"{kind} ({why})", place) for (kind, place), why in gaps.items())
+        return grouped((f"{kind} ({why})", place) for (kind, place), why in gaps.items())
 
     def sentence(self) -> str:
         if not self.routes:
@@ -164,7 +165,7 @@ class Coverage:
 
     def lines(self) -> list[str]:
         """Describe the coverage, with one line for each kind of fault."""
-        reasons = _grouped((reason, what) for what, reason in self.left_out.items())
+        reasons = grouped((reason, what) for what, reason in self.left_out.items())
         gaps = {what: places for what, places in self.not_covered().items() if _NOT_REACHED not in what}
         left = ", ".join(
             f"{kind} ({count})"
@@ -174,13 +175,6 @@ class Coverage:
         if left:
             lines.append(f"{_NOT_REACHED}: {left}")
         return lines + [f"not covered: {', '.join(what)}: {reason}" for reason, what in reasons.items()]
-
-
-def _grouped(pairs: Iterable[tuple[str, str]]) -> dict[str, list[str]]:
-    groups = defaultdict(list)
-    for key, value in pairs:
-        groups[key].append(value)
-    return dict(groups)
 
 
 def _lines(label: str, places: Mapping[str, Sequence[str]]) -> list[str]:

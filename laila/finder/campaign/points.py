@@ -23,6 +23,7 @@ from laila.lab.faults.requests.base import RequestFault
 from laila.lab.faults.schedule import FaultSpec
 from laila.lab.remote.calls import Call, Control, without_credentials, words_of
 from laila.lab.remote.protocols.base import as_pattern, is_named
+from laila.system.grouping import grouped
 
 _MAX_WORDS = 3
 _MIN_REPEATS = 3
@@ -116,9 +117,7 @@ def learn(trials: Sequence[Sequence[Call]]) -> list[InjectionPoint]:
             for trial in trials
         )
     )
-    links: dict[tuple[str, str, int], list[Call]] = defaultdict(list)
-    for call in itertools.chain(*trials):
-        links[call.source, call.target, call.port].append(call)
+    links = grouped(((call.source, call.target, call.port), call) for call in itertools.chain(*trials))
     ports = Counter((source, target) for source, target, _ in links)
     counts: dict[InjectionPoint, int] = {}
     for (source, target, port), calls in sorted(links.items()):
@@ -177,8 +176,8 @@ def _kinds(calls: Sequence[Call], stable: Collection[object]) -> Kinds:
     kinds = _named_kinds([call for call in calls if call.name], stable)
     kinds |= _raw_kinds([call for call in calls if not (call.name or call.encrypted)], stable)
     kinds = {key: kinds[key] for key in sorted(kinds)}
-    grouped = {call for group in kinds.values() for call in group}
-    rest = [call for call in calls if call not in grouped]
+    with_kind = {call for group in kinds.values() for call in group}
+    rest = [call for call in calls if call not in with_kind]
     if not kinds or len(rest) >= _MIN_REPEATS:
         kinds["", ()] = rest
     return kinds

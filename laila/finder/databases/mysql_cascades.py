@@ -7,13 +7,13 @@ instead, but it would lock them in another way than the cascade does, and so cau
 from __future__ import annotations
 
 import unicodedata
-from collections import defaultdict
 from collections.abc import Hashable, Iterator, Sequence
 from dataclasses import replace
 
 from laila.finder.databases.gaps import MAX_BYTES, MAX_ROWS, Gaps
 from laila.finder.databases.mysql_tables import ACTIVE_RULES, ForeignKey, Layout, Place
 from laila.finder.databases.net_effect import Image
+from laila.system.grouping import grouped
 
 Write = tuple[Layout, Image | None, Image | None]
 """A table, and the old and the new version of a row."""
@@ -75,11 +75,8 @@ class Cascades:
 
     def define(self, keys: Sequence[ForeignKey], unchanged: set[Place]) -> list[Place]:
         """Take the server's foreign keys, and return the tables that must be loaded."""
-        self._by_parent = defaultdict(list)
-        self._by_child = defaultdict(list)
-        for key in keys:
-            self._by_parent[key.parent].append(key)
-            self._by_child[key.child].append(key)
+        self._by_parent = grouped((key.parent, key) for key in keys)
+        self._by_child = grouped((key.child, key) for key in keys)
         self._copies = {
             place: copy
             for place, copy in self._copies.items()

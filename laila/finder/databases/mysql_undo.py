@@ -15,7 +15,8 @@ from laila.errors import LabError
 from laila.finder.databases.mysql_session import DUPLICATE_KEY, MySqlSession, StatementFailed
 from laila.finder.databases.mysql_tables import Layout, Place, quote
 from laila.finder.databases.mysql_triggers import FORCED, LOG, UNDO, UNDOING, Entry
-from laila.finder.databases.net_effect import Image, Repair, batches, by_place
+from laila.finder.databases.net_effect import Image, Repair, batches
+from laila.system.grouping import grouped
 
 _MAX_VISITS = 8
 """How often one table may be restored. The triggers of two tables can keep changing each other's rows."""
@@ -48,7 +49,7 @@ class _Undo:
         self._session = session
         self._layouts = layouts
         self._in_place = in_place
-        self._pending = by_place(planned)
+        self._pending = grouped((repair.image.place, repair) for repair in planned)
         self._targets: dict[Hashable, Image | None] = {
             repair.image.identity: repair.restore for repair in planned
         }

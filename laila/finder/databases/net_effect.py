@@ -80,14 +80,6 @@ def _settle(balance: Counter[Image], was_inserted: bool) -> list[Repair]:
     return [Repair(gained[0], None)] if gained else []
 
 
-def by_place(planned: Iterable[Repair]) -> dict[tuple[str, str], list[Repair]]:
-    """Group repairs by the table that they write."""
-    groups = defaultdict(list)
-    for repair in planned:
-        groups[repair.image.place].append(repair)
-    return groups
-
-
 def batches(items: Sequence[str], separator: str, max_items: int = 500) -> Iterable[str]:
     """Join pieces of SQL into texts that stay well below the servers' limits on a statement."""
     start = 0

@@ -14,12 +14,13 @@ from laila.finder.databases import postgres_sql as sql
 from laila.finder.databases.base import Change, Database, Row, Table
 from laila.finder.databases.endpoint import Endpoint, LoginRefused, Standby
 from laila.finder.databases.gaps import Gaps
-from laila.finder.databases.net_effect import Image, by_place, repairs
+from laila.finder.databases.net_effect import Image, repairs
 from laila.finder.databases.postgres_sessions import NotInstalled, PostgresSessions
 from laila.finder.databases.postgres_sql import GATE, HOLD_NUMBERS, LAB
 from laila.finder.databases.quoting import quote_text
 from laila.system.concurrency import wait_until
 from laila.system.display.formatting import quantity
+from laila.system.grouping import grouped
 
 _TEMPLATE = "template1"
 _VACUUM_AFTER = 1000
@@ -193,7 +194,7 @@ class PostgresRows(Database):
                 log.changes.append(_change(log.database, description, entry))
 
     def _undo(self, database: str, changes: Sequence[Change]) -> None:
-        if not (planned := by_place(repairs(changes))):
+        if not (planned := grouped((repair.image.place, repair) for repair in repairs(changes))):
             return
         query = "SELECT " + ",".join(f"{LAB}_describe({relation})" for _, relation in planned)
         statements: list[str] = []

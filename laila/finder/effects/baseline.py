@@ -15,8 +15,9 @@ from dataclasses import replace
 from laila.finder.effects import names
 from laila.finder.effects.facts import Role
 from laila.finder.effects.recording import Background, Recording
-from laila.finder.effects.writes import Effect, Target, by_target, effects_of
+from laila.finder.effects.writes import Effect, Target, effects_of
 from laila.lab.remote.calls import Call
+from laila.system.grouping import grouped
 
 Kind = tuple[str, str]
 """The link and the name of a call."""
@@ -77,7 +78,8 @@ class Baseline:
         return names.general_name(call, self.patterns)
 
     def effects_of(self, recording: Recording) -> Mapping[Target, Sequence[Effect]]:
-        return by_target(effects_of(recording, self.background, self.patterns))
+        effects = effects_of(recording, self.background, self.patterns)
+        return grouped((effect.target, effect) for effect in effects)
 
     def is_usual(self, call: Call) -> bool:
         """Whether the test got the kind of reply to a call that it gets without faults."""

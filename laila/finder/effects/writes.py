@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
-from collections.abc import Collection, Iterable
+from collections.abc import Collection
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -58,13 +57,6 @@ def effects_of(recording: Recording, background: Background, patterns: Collectio
             target = Target(call.target, general_name(call, patterns))
             effects.append(Effect(target, call.start, call, recording.roots.get(call), None, is_certain))
     return sorted(effects, key=lambda effect: effect.time)
-
-
-def by_target(effects: Iterable[Effect]) -> dict[Target, list[Effect]]:
-    groups = defaultdict(list)
-    for effect in effects:
-        groups[effect.target].append(effect)
-    return dict(groups)
 
 
 def _had_no_effect(call: Call) -> bool:

@@ -16,6 +16,7 @@ from laila.finder.effects.tables import is_log_entry
 from laila.finder.effects.writes import Effect
 from laila.finder.races.pairs import update_after
 from laila.lab.remote.calls import Call, Control
+from laila.system.grouping import grouped
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,9 +61,8 @@ def holds_in(handling: Handling, table: str = "") -> list[Hold]:
     # A comparison of states merges the writes to one row, so there the counts in the replies are more precise.
     imprecise = {*recording.row_gaps, *(change.node for change in recording.changes if not change.is_exact)}
     unwatched = [call for call in handling.calls if call.rows and call.target in imprecise]
-    alike: dict[Hold, list[Hold]] = {}
-    for hold in (*holds, *(_at_call(handling, call) for call in unwatched)):
-        alike.setdefault(replace(hold, nth=0), []).append(hold)
+    holds += [_at_call(handling, call) for call in unwatched]
+    alike = grouped((replace(hold, nth=0), hold) for hold in holds)
     # The first and the last turn of a loop stand for the others.
     return list(dict.fromkeys(hold for loop in alike.values() for hold in (loop[0], loop[-1])))
 
