@@ -55,7 +55,8 @@ class RuleHarness:
         """
         observed: list[list[Call]] = []
         outcomes: list[bool] = []
-        for attempt, calls in self._trials.observations():
+        while len(observed) < 2:
+            attempt, calls = self._trials.observe()
             self._ledger.coverage.add(attempt)
             outcomes.append(not attempt.violated)
             if attempt.violated:
@@ -65,8 +66,6 @@ class RuleHarness:
             elif attempt.error:
                 raise LabError(f"{attempt.error}{attempt.result.errors}")
             observed = [] if attempt.violated else [*observed, calls]
-            if len(observed) == 2:
-                break
         self._copies.start(self._ledger.options.copies or copies.default_count(self._lab))
         # What only the first trial has seen belongs to the start of a node. A restart brings it back for second faults.
         self._points = [point for point in points.learn(observed) if any(map(point.selects, observed[-1]))]

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
 from typing import Protocol
@@ -66,13 +65,6 @@ class RuleTrials:
         self.resets = 0
         self._is_spoiled = False
 
-    def observations(self) -> Iterator[tuple[Attempt, list[Call]]]:
-        """Observe one trial without faults after another."""
-        while True:
-            if self._is_spoiled:
-                self._renew()
-            yield self.observe()
-
     def observe(self, seconds: float | None = None) -> tuple[Attempt, list[Call]]:
         """Run without faults. Return the calls from the time in which the clients work, without those of the setup."""
         window: list[float] = []
@@ -87,8 +79,6 @@ class RuleTrials:
 
     def search(self, schedule: Schedule, aim: Aim | None = None) -> Attempt:
         """Try a schedule briefly on the current nodes, or on new ones if those have failed."""
-        if self._is_spoiled:
-            self._renew()
         impatient = tuple(tuple(with_timeout(spec, _HIT_TIMEOUT) for spec in turn) for turn in schedule)
         attempt = self._run(schedule, replace(self._plan, faults=impatient, brief=True))
         if attempt.error and not attempt.violated:
@@ -101,8 +91,6 @@ class RuleTrials:
         return attempt
 
     def as_written(self, schedule: Schedule) -> Attempt:
-        if self._is_spoiled:
-            self._renew()
         return self._run(schedule, self._original)
 
     def replay(self, schedule: Schedule, like: Attempt, *, overtime: bool = False) -> Attempt:
@@ -124,6 +112,8 @@ class RuleTrials:
         self._is_spoiled = False
 
     def _run(self, schedule: Schedule, plan: Plan) -> Attempt:
+        if self._is_spoiled:
+            self._renew()
         lab = self.lab
         if not unsupported_reason(lab.driver, Relays):
             self.resets += lab.interception.begin(lab.topology.names)
