@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import shutil
 from collections.abc import Callable, Sequence
-from dataclasses import asdict, replace
+from dataclasses import asdict, dataclass, replace
 from typing import Any
 
 from laila.finder.campaign import diagram, known_findings, recordings, wording
@@ -29,36 +29,25 @@ class Interrupted(KeyboardInterrupt):
         self.result = result
 
 
+@dataclass(frozen=True, slots=True)
 class CampaignReport:
     """Writes the directory of a campaign. `claim`, `remarks` and `replay_line` are those of its `Harness`."""
 
-    def __init__(
-        self,
-        ledger: Ledger,
-        observation: Observation,
-        claim: str,
-        remarks: Sequence[str],
-        replay_line: Callable[[Attempt], str] = lambda _: "",
-    ) -> None:
-        self._observation = observation
-        self._claim = claim
-        self._remarks = remarks
-        self._replay_line = replay_line
-        self._directory = ledger.directory
-        self._coverage = ledger.coverage
-        self._failures = ledger.failures
-        is_partial = ledger.options.only_races or ledger.options.part[1] > 1
-        self._has_tried_all = not (is_partial or ledger.agenda.left)
+    ledger: Ledger
+    observation: Observation
+    claim: str
+    remarks: Sequence[str]
+    replay_line: Callable[[Attempt], str] = lambda _: ""
 
     def write(self, result: RunResult) -> RunResult:
         """Add the findings to the result of the campaign's own steps, and write all files."""
-        directory = self._directory
-        failures = self._failures
+        directory = self.ledger.directory
+        failures = self.ledger.failures
         steps = list(result.steps)
         reported = [*failures.races, *map(self._describe, (*failures, *failures.suspicions))]
         reported.sort(key=lambda finding: finding.rank)
         summary = self._summary(steps, reported)
-        steps = [*steps[:-1], replace(steps[-1], evidence=tuple(self._coverage.lines()))]
+        steps = [*steps[:-1], replace(steps[-1], evidence=tuple(self.ledger.coverage.lines()))]
         has_failed = {"races": bool(failures.unexpected_races), "search": bool(failures.unexpected)}
         steps = [replace(step, state="failed") if has_failed.get(step.key) else step for step in steps]
         if failures.unexpected and not failures.unexpected_races:
@@ -67,7 +56,7 @@ class CampaignReport:
             steps = [*trial.steps, *(replace(step, began=trial.seconds) for step in steps)]
             result = replace(trial, steps=tuple(steps))
         else:
-            result = replace(result, steps=tuple(steps), faults=tuple(self._coverage.faults))
+            result = replace(result, steps=tuple(steps), faults=tuple(self.ledger.coverage.faults))
         if summary.finding:
             result = replace(result, command=reported[0].command)
         result = replace(result, summary=summary, directory=directory)
@@ -77,9 +66,11 @@ class CampaignReport:
         return result
 
     def _details(self, reported: Sequence[ReportedFinding]) -> dict[str, Any]:
-        coverage = self._coverage
-        failures = self._failures
-        faults = self._observation.faults
+        coverage = self.ledger.coverage
+        failures = self.ledger.failures
+        faults = self.observation.faults
+        is_partial = self.ledger.options.only_races or self.ledger.agenda.is_shard
+        has_tried_all = not (is_partial or self.ledger.agenda.left)
         return {
             "seconds": round(coverage.seconds, 3),
             "trials": coverage.trials,
@@ -96,8 +87,8 @@ class CampaignReport:
             "failures": [asdict(finding) for finding in reported if finding.rule],
             "suspicions": [asdict(finding) for finding in reported if not finding.rule],
             "not_masked": list(failures.not_masked),
-            "known_but_not_seen": failures.unmatched if self._has_tried_all else [],
-            "remarks": list(self._remarks),
+            "known_but_not_seen": failures.unmatched if has_tried_all else [],
+            "remarks": list(self.remarks),
         }
 
     def _summary(self, steps: Sequence[StepResult], reported: Sequence[ReportedFinding]) -> Summary:
@@ -119,7 +110,7 @@ class CampaignReport:
             quantity(statuses.count(status), noun) for status, noun in nouns.items() if status in statuses
         ]
         verdict = f"Only {' and '.join(tolerated)} occurred" if tolerated else "No rule was violated"
-        sentences = f"{verdict}: {steps[-1].detail}.", self._claim, *details["remarks"]
+        sentences = f"{verdict}: {steps[-1].detail}.", self.claim, *details["remarks"]
         return Summary(" ".join(filter(None, sentences)), tiles, {DETAILS: details})
 
     def _describe(self, failure: Failure) -> ReportedFinding:
@@ -131,11 +122,11 @@ class CampaignReport:
             earlier = quantity(len(failure.earlier), "earlier fault")
             why = "no replay has failed" if failure.replays else "it was not replayed"
             remarks.append(f"{why}, so the cause may lie in {earlier} on the same nodes")
-        diagrams = diagram.diagrams(attempt, attempt.outcome.usual or self._observation.undisturbed)
+        diagrams = diagram.diagrams(attempt, attempt.outcome.usual or self.observation.undisturbed)
         return ReportedFinding(
             headline=failure.headline,
             rule=failure.rule,
-            status=self._failures.status(failure.finding, failure.accepted),
+            status=self.ledger.failures.status(failure.finding, failure.accepted),
             damages_data=failure.finding is None or failure.finding.damages_data,
             schedule=schedule,
             other_schedules=tuple(
@@ -151,10 +142,11 @@ class CampaignReport:
             replays=len(failure.replays),
             failed_replays=sum(failure.replays),
             remark="; ".join(dict.fromkeys(remarks)),
-            command=self._replay_line(attempt),
-            report=os.path.relpath(result.directory / run_folder.REPORT, self._directory),
+            command=self.replay_line(attempt),
+            report=os.path.relpath(result.directory / run_folder.REPORT, self.ledger.directory),
             recording=next(
-                (os.path.relpath(file, self._directory) for file in recordings.files(result.directory)), ""
+                (os.path.relpath(file, self.ledger.directory) for file in recordings.files(result.directory)),
+                "",
             ),
             diagram=diagrams,
             calls=diagram.as_text(diagrams),
