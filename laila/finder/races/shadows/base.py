@@ -133,7 +133,8 @@ class Dialect(abc.ABC):
     def values(self, table: Table, row: Row) -> Mapping[str, Any]:
         """Return a row as the judge compares it."""
         return {
-            name: _typed(text, kind) for (name, kind), text in zip(table.columns.items(), row, strict=True)
+            name: self._value(text, kind)
+            for (name, kind), text in zip(table.columns.items(), row, strict=True)
         }
 
     def ignore_foreign_keys(self, query: Query) -> bool:
@@ -177,13 +178,15 @@ class Dialect(abc.ABC):
     def _schema(self, query: Query) -> Schema: ...
 
     @abc.abstractmethod
+    def _select(self, table: Table) -> str:
+        """Return the query for a table's rows, which gives at most one more than `MAX_ROWS`."""
+
     def _read(self, query: Query, tables: Sequence[Table]) -> list[list[Row]]:
-        """Return at most one row more than `MAX_ROWS` of each table."""
+        return query(list(map(self._select, tables)))
 
-
-def _typed(text: str | None, kind: ColumnType) -> Any:
-    if text is None:
-        return None
-    if kind is ColumnType.BOOLEAN:
-        return text in ("true", "1")
-    return Decimal(text) if kind is ColumnType.NUMBER else text
+    def _value(self, text: Any, kind: ColumnType) -> Any:
+        if text is None:
+            return None
+        if kind is ColumnType.BOOLEAN:
+            return text in ("true", "1")
+        return Decimal(text) if kind is ColumnType.NUMBER else text

@@ -48,5 +48,5 @@ class MongoDbDialect(Dialect):
         tables = [Table(name, name, key=("_id",)) for name, kind, _ in collections if kind != "view"]
         return Schema([_call("create", name, definition) for name, _, definition in collections], tables)
 
-    def _read(self, query: Query, tables: Sequence[Table]) -> list[list[Row]]:
-        return query([_call("read", table.sql, MAX_ROWS + 1) for table in tables])
+    def _select(self, table: Table) -> str:
+        return _call("read", table.sql, MAX_ROWS + 1)

@@ -16,7 +16,6 @@ from laila.finder.races.shadows.base import (
     Dialect,
     Query,
     QueryError,
-    Row,
     Rows,
     Schema,
     Table,
@@ -148,8 +147,14 @@ class MySqlDialect(Dialect):
             list(definitions.values()), tables, triggers, has_code, forbidden, f"COLLATE {collation}"
         )
 
-    def _read(self, query: Query, tables: Sequence[Table]) -> list[list[Row]]:
-        return query(list(map(_select, tables)))
+    def _select(self, table: Table) -> str:
+        forms = {
+            ColumnType.BINARY: "HEX({})",
+            ColumnType.NUMBER: "CAST({} + 0 AS CHAR)",
+            ColumnType.TEXT: "CAST({} AS CHAR)",
+        }
+        columns = ", ".join(forms[kind].format(_name(column)) for column, kind in table.columns.items())
+        return f"SELECT {columns} FROM {table.sql} LIMIT {MAX_ROWS + 1}"
 
 
 def _forbidden(databases: Sequence[str], tables: Sequence[Table]) -> str:
@@ -178,16 +183,6 @@ def _type_of(data_type: str) -> ColumnType:
     if _NUMBER.fullmatch(data_type):
         return ColumnType.NUMBER
     return ColumnType.BINARY if _BINARY.fullmatch(data_type) else ColumnType.TEXT
-
-
-def _select(table: Table) -> str:
-    forms = {
-        ColumnType.BINARY: "HEX({})",
-        ColumnType.NUMBER: "CAST({} + 0 AS CHAR)",
-        ColumnType.TEXT: "CAST({} AS CHAR)",
-    }
-    columns = ", ".join(forms[kind].format(_name(column)) for column, kind in table.columns.items())
-    return f"SELECT {columns} FROM {table.sql} LIMIT {MAX_ROWS + 1}"
 
 
 def _literal(text: str | None, kind: ColumnType) -> str:

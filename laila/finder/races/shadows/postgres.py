@@ -151,16 +151,15 @@ class PostgresDialect(Dialect):
     def _after_load(self, query: Query) -> Sequence[str]:
         return [statement for (statement,) in query([catalog.AFTER_LOAD])[0]]
 
+    def _select(self, table: Table) -> str:
+        columns = ", ".join(f"{quote_name(column)}::text" for column in table.columns)
+        return f"to_json(ARRAY(SELECT ARRAY[{columns}] FROM ONLY {table.sql} LIMIT {MAX_ROWS + 1}))"
+
     def _read(self, query: Query, tables: Sequence[Table]) -> list[list[Row]]:
         if not tables:
             return []
-        ((documents,),) = query([f"SELECT to_json(ARRAY[{', '.join(map(_select, tables))}])::text"])[0]
+        ((documents,),) = query([f"SELECT to_json(ARRAY[{', '.join(map(self._select, tables))}])::text"])[0]
         return [list(map(tuple, rows or ())) for rows in json.loads(documents)]
-
-
-def _select(table: Table) -> str:
-    columns = ", ".join(f"{quote_name(column)}::text" for column in table.columns)
-    return f"to_json(ARRAY(SELECT ARRAY[{columns}] FROM ONLY {table.sql} LIMIT {MAX_ROWS + 1}))"
 
 
 def _insert(table: Table, rows: Sequence[Row]) -> str:

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from decimal import Decimal
 from typing import Any
 
 from laila.finder.databases.quoting import quote_name
-from laila.finder.races.shadows.base import MAX_ROWS, ColumnType, Dialect, Query, Row, Rows, Schema, Table
+from laila.finder.races.shadows.base import MAX_ROWS, ColumnType, Dialect, Query, Rows, Schema, Table
 
 _OBJECTS = r"""SELECT type, name, sql FROM sqlite_master WHERE sql NOT NULL AND name NOT LIKE 'sqlite\_%' ESCAPE '\'
 ORDER BY type <> 'table', name"""
@@ -21,11 +21,6 @@ class SqliteDialect(Dialect):
 
     name_query = "SELECT file FROM pragma_database_list WHERE name = 'main'"
     session = "PRAGMA synchronous = OFF", "PRAGMA journal_mode = WAL", "PRAGMA foreign_keys = OFF"
-
-    def values(self, table: Table, row: Row) -> Mapping[str, Any]:
-        return {
-            name: _value(text, kind) for (name, kind), text in zip(table.columns.items(), row, strict=True)
-        }
 
     def replace(self, schema: Schema, tables: Sequence[Table], rows: Rows) -> list[str]:
         statements = ["BEGIN IMMEDIATE", *(off for off, _ in schema.triggers)]
@@ -66,18 +61,13 @@ class SqliteDialect(Dialect):
         statements = [sql for _, name, sql in objects if name not in internal]
         return Schema(statements, tables, triggers, bool(triggers or virtual), r"(?i)^\s*(?:attach|vacuum)\b")
 
-    def _read(self, query: Query, tables: Sequence[Table]) -> list[list[Row]]:
-        return query(list(map(_select, tables)))
+    def _select(self, table: Table) -> str:
+        columns = ", ".join(f"quote({quote_name(column)})" for column in table.columns)
+        return f"SELECT {columns} FROM {table.sql} LIMIT {MAX_ROWS + 1}"
 
-
-def _select(table: Table) -> str:
-    columns = ", ".join(f"quote({quote_name(column)})" for column in table.columns)
-    return f"SELECT {columns} FROM {table.sql} LIMIT {MAX_ROWS + 1}"
-
-
-def _value(literal: str, kind: ColumnType) -> Any:
-    if literal == "NULL":
-        return None
-    if literal.endswith("'"):
-        return literal.partition("'")[2][:-1].replace("''", "'")
-    return literal != "0" if kind is ColumnType.BOOLEAN else Decimal(literal)
+    def _value(self, text: str, kind: ColumnType) -> Any:
+        if text == "NULL":
+            return None
+        if text.endswith("'"):
+            return text.partition("'")[2][:-1].replace("''", "'")
+        return text != "0" if kind is ColumnType.BOOLEAN else Decimal(text)
