@@ -595,9 +595,9 @@ class PeerTable(Mapping[str, Peer], HtmlRepr):
                 if (lost_at < before or len(self._peers) > capacity) and not kept(peer_id):
                     del self._peers[peer_id]
 
-    def remove(self, peer_id: str) -> Peer | None:
+    def remove(self, peer_id: str) -> None:
         with self._lock:
-            return self._peers.pop(peer_id, None)
+            self._peers.pop(peer_id, None)
 
     def clear(self) -> None:
         with self._lock:

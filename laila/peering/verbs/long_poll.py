@@ -38,14 +38,6 @@ class LongPoll(Future):
     def abandon(self) -> None:
         self.end(Closed(ABANDONED))
 
-    # For a caller in this process, the poll takes the place of the link as the driver of its future.
-
-    def drive(self, future: Future, deadline: float | None) -> None:
-        future.block(deadline)
-
-    def cancel(self, future: Future) -> None:
-        self.abandon()
-
 
 class Held(Protocol):
     """A request that waits for its answer."""
