@@ -74,9 +74,7 @@ def test_a_wrong_clock_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
     """A leaf from the past is refused with a sentence about clocks."""
     real = tls.issue_leaf
 
-    def long_ago(
-        identity: Identity, secret: str, now: datetime.datetime | None = None
-    ) -> tuple[object, object]:
+    def long_ago(identity: Identity, secret: str, now: datetime.datetime | None = None) -> object:
         return real(identity, secret, datetime.datetime.now(datetime.UTC) - datetime.timedelta(days=30))
 
     with node("a") as (_, at_a), DefaultPolicy(limits=FAST) as late:

@@ -60,12 +60,6 @@ _SEND_ROUNDS = 32
 _CA_NAME = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "laila peers")])
 
 
-def authority(secret: str) -> tuple[Ed25519PrivateKey, x509.Certificate]:
-    """The key and certificate of the holder's authority. All holders get the same bytes (Ed25519 is deterministic)."""
-    key = authority_key(secret)
-    return key, _trust_anchor(key.public_key(), key)
-
-
 def _trust_anchor(public: Ed25519PublicKey, signer: Ed25519PrivateKey) -> x509.Certificate:
     """An authority's certificate. Any key may sign it: a trust anchor only carries a name and a key (RFC 5280, 6.1)."""
     return (
@@ -88,15 +82,13 @@ def _trust_anchors(secret: str, server: bool) -> str:
     return "".join(certificate.public_bytes(serialization.Encoding.PEM).decode() for certificate in anchors)
 
 
-def issue_leaf(
-    identity: Identity, secret: str, now: datetime.datetime | None = None
-) -> tuple[x509.Certificate, x509.Certificate]:
-    """A leaf certificate for this node, and the certificate of its authority."""
+def issue_leaf(identity: Identity, secret: str, now: datetime.datetime | None = None) -> x509.Certificate:
+    """A leaf certificate for this node, from the authority of the secret's holder."""
     now = now or datetime.datetime.now(datetime.UTC)
-    ca_key, ca = authority(secret)
+    ca_key = authority_key(secret)
     public = identity.key.public_key()
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, identity.node_id)])
-    leaf = (
+    return (
         _certificate(name, public, now - BACKDATE, now + LEAF_LIFETIME, ca=False)
         .serial_number(x509.random_serial_number())
         .add_extension(
@@ -109,7 +101,6 @@ def issue_leaf(
         )
         .sign(ca_key, None)
     )
-    return leaf, ca
 
 
 def _certificate(
@@ -143,7 +134,7 @@ def make_context(
     identity: Identity, secret: str, also_accept: Sequence[str] = (), *, server: bool
 ) -> ssl.SSLContext:
     """Create the TLS context for one side. `also_accept` lists additional secrets to accept during a rotation."""
-    leaf, _ = issue_leaf(identity, secret)
+    leaf = issue_leaf(identity, secret)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if server else ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.check_hostname = False  # a node is identified by its key, not by its address
