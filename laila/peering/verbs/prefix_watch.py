@@ -24,7 +24,7 @@ from laila.peering.verbs.keyed_executor import KeyedExecutor, leave_workers
 from laila.peering.verbs.long_poll import MAX_HOLD
 from laila.peering.verbs.repeated_read import Reading, RepeatedRead
 from laila.peering.verbs.versioned_calls import Send, Steps, VersionedFuture, deadline_of, polling
-from laila.peering.verbs.versioned_operations import PREFIX, VersionedRequest, chain_of
+from laila.peering.verbs.versioned_operations import PREFIX, VersionedRequest
 from laila.peering.wire.messages import ServiceAnswer, join_records, split_records, unpack
 from laila.pools.backend import ChangePage, NamedChange, Transactional
 from laila.pools.entries import Entry, header_of, name_entry, name_record, removal
@@ -158,20 +158,12 @@ class _HistoryOperation(_PrefixOperation):
 class _ViewOperation(_PrefixOperation):
     """Reads from a pool that has only the current state."""
 
-    def __init__(
-        self, request: VersionedRequest, pool: Pool, executor: KeyedExecutor, reading: Reading
-    ) -> None:
-        super().__init__(request, pool, executor, reading)
-        self._pools = list(chain_of(pool))
-
     def start(self) -> None:
         if self._after is not None:
             reason = f"a {self._pool.kind} pool keeps no history, so it cannot tell what has changed after a version"
             self.end(HistoryCompacted(f"{reason}; watch the prefix again without after="))
             return
-        for pool in self._pools:
-            pool.changes.subscribe(ANY_KEY, self._wake)
-        self.add_done_callback(self._unsubscribe)
+        self._subscribe([ANY_KEY])
         super().start()
 
     def _read(self) -> PageAnswer | None:
@@ -191,10 +183,6 @@ class _ViewOperation(_PrefixOperation):
 
     def _next_pause(self) -> float:
         return view_of(self._pools, self._prefix).pause()
-
-    def _unsubscribe(self, _: object) -> None:
-        for pool in self._pools:
-            pool.changes.remove(ANY_KEY, self._wake)
 
 
 def _without_value(change: NamedChange) -> NamedChange:

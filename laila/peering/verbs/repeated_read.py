@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import time
 from abc import abstractmethod
-from collections.abc import Callable, Hashable, Sequence
+from collections.abc import Callable, Hashable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any
 
 from laila.errors import LailaError
@@ -33,6 +33,7 @@ class RepeatedRead(LongPoll):
     def __init__(self, seconds: float, pool: Pool, executor: KeyedExecutor | None) -> None:
         super().__init__(seconds)
         self._pool = pool
+        self._pools = list(_chain_of(pool))
         self._executor = executor
         self._deadline = time.monotonic() + seconds
         self._lock = new_mutex()
@@ -57,6 +58,19 @@ class RepeatedRead(LongPoll):
         super().end(outcome)
         with self._lock:
             self._cancel_timer()
+
+    def _subscribe(self, keys: Sequence[str]) -> None:
+        """Read again after each write of these keys in one of the pools, until the request ends."""
+
+        def unsubscribe(_: object) -> None:
+            for pool in self._pools:
+                for key in keys:
+                    pool.changes.remove(key, self._wake)
+
+        for pool in self._pools:
+            for key in keys:
+                pool.changes.subscribe(key, self._wake)
+        self.add_done_callback(unsubscribe)
 
     def _submit(self, order: Sequence[Hashable] = (), defer: bool = False) -> None:
         if self._executor is None:
@@ -103,3 +117,10 @@ class RepeatedRead(LongPoll):
             self._woken = True
         if not was_running:
             self._submit()
+
+
+def _chain_of(pool: Pool | None) -> Iterator[Pool]:
+    """Yield a pool, and those that it reads through to."""
+    while pool is not None:
+        yield pool
+        pool = pool.upstream

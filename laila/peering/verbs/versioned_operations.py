@@ -7,7 +7,7 @@ cannot ignore a condition. A relay need not know it.
 from __future__ import annotations
 
 import operator
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -254,25 +254,21 @@ class VersionedOperation(RepeatedRead):
         self._nickname = nickname
         self.reading = reading
         self.writing: Callable[[Callable[[], VersionedAnswer]], VersionedAnswer] = operator.call
-        self._pools = list(chain_of(pool))
         self._keys = list(dict.fromkeys((request.key, resolve_global_id(request.key))))
         self._follows = request.do == NEXT and pool.transactional and pool.upstream is None
         self._after = request.version
         if request.do in WAITS:  # before the first read, so that no write falls between the two
-            for watched in self._pools:
-                for key in self._keys:
-                    watched.changes.subscribe(key, self._wake)
-            self.add_done_callback(self._unsubscribe)
+            self._subscribe(self._keys)
 
     def start(self, source: str, *, defer: bool = False) -> None:
         """Begin, after the earlier calls of this source on the entry."""
         keys = {*self._keys, *self._request.conditions, *self._request.ids}
-        self._submit([(source, self._pools[0].global_id, key) for key in keys], defer)
+        self._submit([(source, self._pool.global_id, key) for key in keys], defer)
 
     def _run(self) -> None:
         try:
             if self._request.writes:
-                self.end(self.writing(partial(_write, self._pools[0], self._nickname, self._request)))
+                self.end(self.writing(partial(_write, self._pool, self._nickname, self._request)))
             elif self._request.do == READ:
                 current = self._read()
                 require_found([self._request.key], [current], self._nickname)
@@ -288,7 +284,7 @@ class VersionedOperation(RepeatedRead):
     def _read(self) -> VersionedAnswer | None:
         """Return what `remember` would find, unless it has the request's version. Fills no cache."""
         if self._follows:
-            change, reservation = self.reading(partial(self._pools[0].next_change, self._keys, self._after))
+            change, reservation = self.reading(partial(self._pool.next_change, self._keys, self._after))
             self._after = change.version
             return (
                 VersionedAnswer(*change)._replace(reservation=reservation)
@@ -318,18 +314,6 @@ class VersionedOperation(RepeatedRead):
 
     def _next_pause(self) -> float:
         return min(pool.backend.recheck_interval for pool in self._pools)
-
-    def _unsubscribe(self, _: object) -> None:
-        for pool in self._pools:
-            for key in self._keys:
-                pool.changes.remove(key, self._wake)
-
-
-def chain_of(pool: Pool | None) -> Iterator[Pool]:
-    """Yield a pool, and those that it reads through to."""
-    while pool is not None:
-        yield pool
-        pool = pool.upstream
 
 
 def _write(pool: Pool, nickname: str, request: VersionedRequest) -> VersionedAnswer:
