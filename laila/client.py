@@ -25,7 +25,7 @@ from laila.connection.retrying_table import MAX_OUTAGE, RetryingTable
 from laila.connection.sessions import NodesSession, Session
 from laila.coordination.application_table import table_of
 from laila.errors import BadConfig, BadValue, Closed, UnknownPeer
-from laila.peering.verbs.call_future import CallFuture, at_exit, log_unread_failures
+from laila.peering.verbs.call_future import CallFuture, at_exit_once, log_unread_failures
 from laila.peering.verbs.memory_api import MemoryApi
 from laila.peering.verbs.versioned_calls import VersionedFuture
 from laila.pools.base import Pool
@@ -99,7 +99,6 @@ _connections: weakref.WeakValueDictionary[str, Connection] = weakref.WeakValueDi
 _unpickled: dict[_Pickled, Connection] = {}
 """Those that pickles have opened. All tasks of a worker share one."""
 _unpickling = unlocked_in_child(threading.Lock())
-_exits_registered: set[int] = set()
 _agents: weakref.WeakSet[DistributedAgent] = weakref.WeakSet()
 _naming = unlocked_in_child(threading.Lock())
 
@@ -165,7 +164,7 @@ class Connection(MemoryApi, TableSource, Closable):
         self._closed = False
         self._token = secrets.token_hex(8)
         _connections[self._token] = self
-        _register_exit()  # now, so that the program's later exit handlers run first
+        at_exit_once(_finish_at_exit)  # now, so that the program's later exit handlers run first
 
     # -- the other parts --
 
@@ -258,7 +257,7 @@ class Connection(MemoryApi, TableSource, Closable):
             session = NodesSession(self._nodes_address, self._keyring, self._identity, self.timeout, known)
             self._last_nodes = session.nodes
         connected.add(session)
-        _register_exit()
+        at_exit_once(_finish_at_exit)
         return session
 
     def _nodes(self) -> PoolNodes:
@@ -317,12 +316,6 @@ class Connection(MemoryApi, TableSource, Closable):
 
     def _find_node(self, name: str) -> MemoryApi:
         raise UnknownPeer("a connection chooses its nodes itself; leave out policy=, or use laila.add_peer")
-
-
-def _register_exit() -> None:
-    if os.getpid() not in _exits_registered:
-        _exits_registered.add(os.getpid())
-        at_exit(_finish_at_exit)
 
 
 def _finish_at_exit() -> None:

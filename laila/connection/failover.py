@@ -26,6 +26,7 @@ from laila.errors import Busy, Closed, DeadlineExceeded, LailaError, PeerLost, Q
 from laila.peering.futures import Future
 from laila.peering.limits import Limits
 from laila.peering.transport.link import Link
+from laila.peering.transport.multiplexer import is_long_poll
 from laila.peering.verbs.call_future import CallFuture
 from laila.peering.verbs.long_poll import MAX_HOLD
 from laila.peering.verbs.versioned_calls import VersionedFuture
@@ -124,7 +125,7 @@ class Failover:
         call = self._sent.get(future)
         if call is None or call.node is None:
             return False
-        is_stopping = isinstance(error, Closed) and _is_long_poll(future)
+        is_stopping = isinstance(error, Closed) and is_long_poll(future)
         if not (is_stopping or is_transient(error)) or isinstance(error, DeadlineExceeded):
             return False
         if isinstance(error, QuorumLost) or (isinstance(error, StorageError) and error.reason == "hung"):
@@ -197,7 +198,7 @@ class Failover:
         link = node.link
         if link is None or (link is not self._link and self._awaits_answers()) or self._would_overtake(call):
             return False
-        if link is not call.link and _is_long_poll(call.future):
+        if link is not call.link and is_long_poll(call.future):
             call.deadline = None  # one wait may outlast several nodes of a rollout
         self._link = link
         call.node = node
@@ -228,7 +229,7 @@ class Failover:
         return max(call.deadline or time.monotonic() + timeout, call.future.progressed_at + timeout)
 
     def _awaits_answers(self) -> bool:
-        return not all(map(_is_long_poll, self._sent))
+        return not all(map(is_long_poll, self._sent))
 
     def _hold(self, call: _Call) -> None:
         if self._sender is None:
@@ -348,7 +349,3 @@ def _new_call(
     elif future.request.seconds < MAX_HOLD:
         call.wait_ends = time.monotonic() + future.request.seconds
     return call
-
-
-def _is_long_poll(future: Future) -> bool:
-    return getattr(future, "long_poll", False)

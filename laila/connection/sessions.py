@@ -16,7 +16,7 @@ from laila.connection.failover import Failover
 from laila.connection.pool_nodes import PoolNodes, View
 from laila.connection.retrying_table import Outage, retry_pauses
 from laila.errors import LailaError
-from laila.peering.communication import DRAIN_TIMEOUT
+from laila.peering.communication import drain_timeout
 from laila.peering.limits import client_limits
 from laila.peering.peer import CallRequest, request_of, versioned_request_of
 from laila.peering.policy import Policy
@@ -34,7 +34,6 @@ from laila.replication.pool import ReplicatedPool
 from laila.system import forks
 from laila.system.identity import Identity
 from laila.system.keyring import Keyring
-from laila.system.servers import interrupts
 
 T = TypeVar("T")
 
@@ -103,7 +102,7 @@ class Session:
     def _finish_calls(self) -> None:
         """End the waits, and give the other calls a few seconds."""
         self._policy._long_polls.close()
-        self._policy.executor().drain(_patience())
+        self._policy.executor().drain(drain_timeout())
 
 
 class NodesSession(Session):
@@ -164,7 +163,7 @@ class NodesSession(Session):
         self._policy.communication.stop()  # without a goodbye, the nodes would notice only the silence
 
     def _finish_calls(self) -> None:
-        self._failover.close(_patience())
+        self._failover.close(drain_timeout())
         super()._finish_calls()
 
     def _sender(self, future: CallFuture, request: CallRequest) -> Callable[[Link], None]:
@@ -200,7 +199,3 @@ class NodesSession(Session):
             client, pool = self._replicated
             client.subscriptions.close()
             pool.close()
-
-
-def _patience() -> float:
-    return interrupts.patience() if interrupts.follows_ctrl_c() else DRAIN_TIMEOUT

@@ -81,6 +81,11 @@ _listening: weakref.WeakValueDictionary[str, Communication] = weakref.WeakValueD
 """The nodes of this process that have listened, by id."""
 
 
+def drain_timeout() -> float:
+    """Return `DRAIN_TIMEOUT`, or the shorter time that a program waits after Ctrl-C."""
+    return interrupts.patience() if interrupts.follows_ctrl_c() else DRAIN_TIMEOUT
+
+
 def _split_uri(uri: str, example: str, *, any_port: bool = False) -> tuple[str, int]:
     if "@" in uri:  # not shown, because it contains a secret
         raise BadConfig(
@@ -360,7 +365,7 @@ class Communication(Completable):
         With `grace=None`, links close once this process's own calls have finished, or made no progress for 5 seconds,
         or for one after Ctrl-C.
         """
-        patience = interrupts.patience() if interrupts.follows_ctrl_c() else DRAIN_TIMEOUT
+        patience = drain_timeout()
         if not self.forked:
             self._server.long_polls.close()
         for link in list(self._links):

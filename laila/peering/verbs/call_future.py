@@ -59,8 +59,8 @@ def _log_failure(what: str, error: BaseException, others: int = 0) -> None:
 
 _unread: set[weakref.ref[CallFuture]] = set()
 """The failed futures that still exist."""
-_exit_hook_pid = 0
-"""The process that logs the unread failures when it exits."""
+_exit_calls: set[tuple[int, Callable[[], object]]] = set()
+"""The calls that `at_exit_once` has registered, each with the id of its process."""
 
 
 def log_unread_failures() -> None:
@@ -173,11 +173,8 @@ class CallFuture(LinkFuture):
             _log_failure(self.what, self._error)
 
     def reject(self, error: BaseException, callbacks: bool = True) -> None:
-        global _exit_hook_pid
         _unread.add(weakref.ref(self, _unread.discard))
-        if _exit_hook_pid != os.getpid():
-            _exit_hook_pid = os.getpid()
-            at_exit(log_unread_failures)
+        at_exit_once(log_unread_failures)
         if type(error) is EntryNotFound and self.op is not MEMORIZE and self.named is not self.ids:
             nicknames = dict(zip(self.ids, self.named, strict=True))
             for key in (key for key in error.missing if type(key) is str and key in nicknames):
@@ -324,3 +321,10 @@ def at_exit(call: Callable[[], object]) -> None:
 
         # It also runs its finalizers before it waits for threads. `_shutdown` waits for them, and may be called twice.
         Finalize(None, lambda: (threading._shutdown(), call()), exitpriority=-1)  # type: ignore[attr-defined]
+
+
+def at_exit_once(call: Callable[[], object]) -> None:
+    """Pass `call` to `at_exit`, unless this process has done so. A forked child must do it again."""
+    if (os.getpid(), call) not in _exit_calls:
+        _exit_calls.add((os.getpid(), call))
+        at_exit(call)
