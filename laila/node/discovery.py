@@ -97,8 +97,7 @@ class Discovery:
 
         Empty if any link is up, or if no peer responds.
         """
-        with self._lock:
-            dialers = list(self._targets.values())
+        dialers = self.dialers()
         if any(dialer.state is DialerState.UP for dialer in dialers):
             return []
         errors = [dialer.last_error for dialer in dialers]

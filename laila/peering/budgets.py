@@ -169,7 +169,7 @@ class _Read:
                 return
             total = self._size + size
             check_answer(total, self._limits)
-            must_claim = total >= MAP_FROM or (total > MAX_INLINE and self._link.backlogs.crowded)
+            must_claim = total >= MAP_FROM or (total > MAX_INLINE and self._link.budgets.backlogs.crowded)
             if must_claim and total > self._claimed:
                 self._grow(total + _STEP)
                 self._claimed = self._needed
