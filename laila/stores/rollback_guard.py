@@ -119,17 +119,10 @@ class RollbackGuard:
         stored = self._stored(name)
         with self._mutex:
             marks = [*stored, *([self._highest[name]] if name in self._highest else [])]
-        other = next(
-            (
-                other_mark
-                for other_mark in marks
-                if other_mark.sequence == mark.sequence and other_mark != mark
-            ),
-            None,
-        )
-        if other is not None:
-            raise fork_error(name, other, mark, self._restore_advice)
-        if any(other_mark.sequence > mark.sequence for other_mark in marks):
+        for other in marks:
+            if other.sequence == mark.sequence and other != mark:
+                raise fork_error(name, other, mark, self._restore_advice)
+        if any(other.sequence > mark.sequence for other in marks):
             return
         try:
             with reported(f"remember version {mark.sequence} of {name!r} in {self.directory}"):
