@@ -22,6 +22,7 @@ from laila.replication.raft.core import LogRolledBack
 from laila.replication.storage.directory import Directory
 from laila.replication.storage.table import as_os_error, is_damage
 from laila.system.files.durable_files import storage_error
+from laila.system.files.reserve import is_full
 from laila.system.keyring import Role
 
 log = logging.getLogger("laila.replication")
@@ -79,7 +80,7 @@ class Replica:
         """Open the member, unless it is open. If that fails, `error` says why."""
         if self.member is None:
             self._guard(self._open)
-        if self.member is None and _is_full(self.error):  # the first attempt has given up the reserve
+        if self.member is None and is_full(self.error):  # the first attempt has given up the reserve
             self._guard(self._open)
 
     def handle(self, request: Request, reply: Reply, role: Role = Role.NODE) -> None:
@@ -203,7 +204,7 @@ class Replica:
     def _fail(self, error: Exception) -> None:
         self.failed_at = self._host.now()
         before, self.error = self.error, self._translated(error)
-        if _is_full(self.error):
+        if is_full(self.error):
             self.directory.keep_reserve(False)
         if str(before) != str(self.error):
             unexpected = not isinstance(error, LailaError | OSError | apsw.Error)
@@ -213,7 +214,3 @@ class Replica:
         if isinstance(error, LailaError):
             return error
         return storage_error(f"use the replica {self.directory.root}", as_os_error(error))
-
-
-def _is_full(error: LailaError) -> bool:
-    return getattr(error, "reason", "") in ("ENOSPC", "EDQUOT")
