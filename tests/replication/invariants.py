@@ -137,7 +137,7 @@ class Invariants:
             self._require_irrevocable(log.commit, log.term(log.commit))
         self._checked[member] = log.commit
         header = member.machine.table.header
-        if member.between_transactions:
+        if member._applying is None:  # the table may be read
             state, self.revision = (header.hash, header.revision), max(self.revision, header.revision)
             require(
                 self._hashes.setdefault(header.applied.position, state) == state,

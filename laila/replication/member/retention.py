@@ -119,6 +119,7 @@ class Reservations:
         sizes: The bytes that each lease was given, whether it has written them or not.
         total: Their sum.
         unwritten: The promised bytes that the last measurement of the disk does not include.
+        returning: The bytes that were freed so recently that they may still be on the disks.
     """
 
     def __init__(self, leases: Mapping[Any, ValueLease], host: Host) -> None:
@@ -128,7 +129,7 @@ class Reservations:
         self.total = 0
         self.unwritten = 0
         self._freed: deque[tuple[float, int]] = deque()
-        self._freed_bytes = 0
+        self.returning = 0
 
     def add(self, lease: ValueLease, values: Mapping[bytes, int]) -> None:
         """Promise a lease the space for values that it has none for yet."""
@@ -153,18 +154,13 @@ class Reservations:
         """Note that the disk is being measured, with all that has been written so far."""
         self.unwritten = sum(lease.unwritten for lease in self.sizes)
         while self._freed and self._host.now() - self._freed[0][0] > timeouts.ANSWER:
-            self._freed_bytes -= self._freed.popleft()[1]
+            self.returning -= self._freed.popleft()[1]
 
     def freed(self, size: int) -> None:
         """Note bytes that are no longer needed. Each member removes them at one of its next checkpoints."""
         if size:
             self._freed.append((self._host.now(), size))
-            self._freed_bytes += size
-
-    @property
-    def returning(self) -> int:
-        """The bytes that were freed so recently that they may still be on the disks."""
-        return self._freed_bytes
+            self.returning += size
 
     def unreserved(self) -> int:
         """Return the bytes that writers hold without a reservation, such as those fetched under an earlier leader."""
