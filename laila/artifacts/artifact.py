@@ -707,18 +707,13 @@ class Artifact(SavedFile):
             other._drafts.append(replace(item, block_id=uuid.uuid4().bytes, timestamp=now_us()))
         return other
 
-    def _as_loaded(self) -> Artifact:
-        """Return a second object for the file last loaded or saved, without parsing or verifying it again."""
-        other = Artifact(self._identity)
-        other._document = self._document
-        other._findings = self._findings
-        other._unusual = self._unusual
-        return other
-
     def _detached(self) -> Artifact:
         """Return a second object in the same state, which can be saved without changing this one."""
         with self._lock:
-            other = self._as_loaded()
+            other = Artifact(self._identity)
+            other._document = self._document
+            other._findings = self._findings
+            other._unusual = self._unusual
             other._drafts = [*self._drafts]
             other._key = self._key
             other._written_valid = self._written_valid
