@@ -71,11 +71,6 @@ def keyword_aliases(**aliases: str) -> Callable[[Callable[P, T]], Callable[P, T]
     return decorate
 
 
-def now_us() -> int:
-    """Return the current time in microseconds since the epoch."""
-    return time.time_ns() // 1000
-
-
 class UnsignedWarning(UserWarning):
     """Issued when an artifact is saved with `sign=False`, so that neither author nor content can be proved."""
 
@@ -115,9 +110,7 @@ class Artifact(SavedFile):
         secret: str | EllipsisType = ...,
     ) -> None:
         if not isinstance(agent_id, FileIdentity):
-            agent_id = FileIdentity(
-                check_agent_id(agent_id), uuid.uuid4().bytes, uuid.uuid4().bytes, now_us()
-            )
+            agent_id = FileIdentity(check_agent_id(agent_id))
         super().__init__()
         self._identity = agent_id
         self._drafts: list[PendingBlock] = []
@@ -464,9 +457,7 @@ class Artifact(SavedFile):
     def _add(self, kind: bytes, data: InputBuffer, metadata: bytes, encrypt: bool | None = None) -> str:
         contents.check_size(data.size)  # a view reads the whole file
         view: Any = data.view(0, data.size)
-        draft = PendingBlock(
-            kind, view, metadata, uuid.uuid4().bytes, now_us(), data if data.mapped else None
-        )
+        draft = PendingBlock(kind, view, metadata, source=data if data.mapped else None)
         contents.check_size(draft.size)
         if encrypt is None:  # after `unlock` too, because any writer of the file can remove its first block
             encrypt = self._private or (self._key is not None and self._key.origin == "secret")
@@ -511,7 +502,7 @@ class Artifact(SavedFile):
 
     def _make_private(self, key: ItemKey) -> None:
         """Begin a new artifact with the block that names its key."""
-        self._drafts = [PendingBlock(b"META", key.id, PRIVATE, uuid.uuid4().bytes, now_us())]
+        self._drafts = [PendingBlock(b"META", key.id, PRIVATE)]
         self._key = key
 
     @property
@@ -704,7 +695,7 @@ class Artifact(SavedFile):
         other = Artifact(ascii_agent_id(self.agent_id) if agent_id is None else agent_id)
         other._key = self._key
         for item in self._items():
-            other._drafts.append(replace(item, block_id=uuid.uuid4().bytes, timestamp=now_us()))
+            other._drafts.append(PendingBlock(item.kind, item.data, item.metadata, source=item.source))
         return other
 
     def _detached(self) -> Artifact:
@@ -887,9 +878,7 @@ class Artifact(SavedFile):
                     "form that laila can read but not write; continue with a copy()"
                 )
         if version is not None:
-            drafts.append(
-                PendingBlock(b"META", version.encode(), layout.LINEAGE, uuid.uuid4().bytes, now_us())
-            )
+            drafts.append(PendingBlock(b"META", version.encode(), layout.LINEAGE))
         sign_again = old is not None and not same_signer
         return FileWriter(self._identity, signer, drafts, old, sign_again, certificate)
 

@@ -5,9 +5,11 @@ from __future__ import annotations
 import json
 import os
 import sys
+import time
+import uuid
 import zlib
 from collections.abc import Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from laila import codec
@@ -31,6 +33,15 @@ Metadata = Mapping[str, Any] | None
 Title = str | Metadata
 
 
+def now_us() -> int:
+    """Return the current time in microseconds since the epoch."""
+    return time.time_ns() // 1000
+
+
+def new_id() -> bytes:
+    return uuid.uuid4().bytes
+
+
 @dataclass(slots=True)
 class PendingBlock:
     """A block that is ready to be written: its content and the writer's fields.
@@ -41,8 +52,8 @@ class PendingBlock:
     kind: bytes
     data: bytes | memoryview
     metadata: bytes
-    block_id: bytes
-    timestamp: int
+    block_id: bytes = field(default_factory=new_id)
+    timestamp: int = field(default_factory=now_us)
     source: InputBuffer | None = None
     """The mapped file that `data` is a view of, if any."""
     offset: int = 0

@@ -17,7 +17,6 @@ import os
 import secrets
 import stat
 import time
-import uuid
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field
@@ -27,7 +26,7 @@ from typing import Any
 
 from laila.artifacts import layout
 from laila.artifacts.canonical import MAX_ALL_METADATA, MerkleTree, content_hash
-from laila.artifacts.contents import PendingBlock, check_size, metadata_of, text_data
+from laila.artifacts.contents import PendingBlock, check_size, metadata_of, new_id, now_us, text_data
 from laila.artifacts.input_buffer import READ_UP_TO, InputBuffer
 from laila.artifacts.layout import FILE_HEADER, FOOTER, NO_HASH, NO_SIGNATURE, Block, FileHeader, Version
 from laila.artifacts.provenance import Chain, sign_again
@@ -150,9 +149,9 @@ class FileIdentity:
     """The identity of a file, the same in all its versions."""
 
     agent_id: str
-    file_id: bytes
-    creator_id: bytes
-    created: int
+    file_id: bytes = field(default_factory=new_id)
+    creator_id: bytes = field(default_factory=new_id)
+    created: int = field(default_factory=now_us)
 
 
 @dataclass(frozen=True, slots=True)
@@ -321,9 +320,7 @@ class FileWriter:
             pieces.append(self.old.source.view(FILE_HEADER, self._append_offset - FILE_HEADER))
         for block in self.blocks:
             pieces += [block.header, block.data, block.metadata]
-        now = max(
-            time.time_ns() // 1000, self.identity.created, *(block.timestamp for block in self.blocks), 0
-        )
+        now = max(now_us(), self.identity.created, *(block.timestamp for block in self.blocks), 0)
         before = b"" if self.old is None or self.sign_again else self.old.index
         index = (self._unsigned(block).index_entry for block in self.blocks)
         sections = [
@@ -428,13 +425,11 @@ def _length_prefixed(section: bytes) -> bytes:
 
 def signed_text(agent_id: str, name: str, title: str, text: str, signer: Signer) -> bytes:
     """Return the first version of an artifact with one text. Unlike an `Artifact`, it does not parse its output."""
-    identity = FileIdentity(
-        check_agent_id(agent_id), uuid.uuid4().bytes, uuid.uuid4().bytes, time.time_ns() // 1000
-    )
+    identity = FileIdentity(check_agent_id(agent_id))
     version = Version(name, 1, "", 0, time.time(), (signer.certificate or b"").hex())
     contents = (
         (b"TEXT", text_data(text), metadata_of(title, None)),
         (b"META", version.encode(), layout.LINEAGE),
     )
-    drafts = [PendingBlock(*content, uuid.uuid4().bytes, identity.created) for content in contents]
+    drafts = [PendingBlock(*content, timestamp=identity.created) for content in contents]
     return FileWriter(identity, signer, drafts).to_bytes()
