@@ -111,7 +111,7 @@ class Admin:
             "members": [("", address, True) for address in statuses],
             "revision": None,
         }
-        by_id = {status["id"]: status for status in statuses.values() if isinstance(status, dict)}
+        by_id = {status["id"]: status for status in _answered(statuses).values()}
         rows = [
             _row(MemberInfo(*member), by_id.get(member[0]) or statuses.get(member[1]), known)
             for member in known["members"]
@@ -143,7 +143,7 @@ class Admin:
         """
         leader = self._leader_status()
         statuses = self._ask_members(GetStatus(ANY))
-        if silent := {address: str(one) for address, one in statuses.items() if isinstance(one, LailaError)}:
+        if silent := _errors(statuses):
             raise QuorumLost(
                 f"nothing was changed: {', '.join(silent)} did not answer; start each, or remove it from the store",
                 reasons=silent,
@@ -334,11 +334,7 @@ class Admin:
         if _has_quorum(statuses):
             self._client.request(protocol.SkipTo(ANY, revision_floor(), begins_history=True), doubts=[])
             return {"survivor": None, "revision": None, "rebuilt": []}
-        answered = {
-            status["id"]: (address, status)
-            for address, status in statuses.items()
-            if isinstance(status, dict)
-        }
+        answered = {status["id"]: (address, status) for address, status in _answered(statuses).items()}
         holders = [pair for pair in answered.values() if pair[1]["last_index"]]
         _require_answers(statuses, gone)
         if not holders:
@@ -453,9 +449,7 @@ class Admin:
 
     def _all_answers(self, addresses: Sequence[str]) -> Statuses:
         statuses = self._ask_all(addresses, GetStatus(ANY), timeouts.ANSWER)
-        if errors := {
-            address: str(answer) for address, answer in statuses.items() if isinstance(answer, LailaError)
-        }:
+        if errors := _errors(statuses):
             details = "; ".join(f"{address}: {error}" for address, error in errors.items())
             raise QuorumLost(f"all replicas of a new store must answer ({details})", reasons=errors)
         return statuses
@@ -466,7 +460,7 @@ class Admin:
         unknown = self._transport.listed
         while unknown:
             statuses |= self._ask_all(unknown, GetStatus(ANY), timeout)
-            answered = [status for status in statuses.values() if isinstance(status, dict)]
+            answered = _answered(statuses).values()
             ids = {status["id"] for status in answered}
             latest = self._latest(statuses)
             if latest is not None and latest["members"]:
@@ -478,7 +472,7 @@ class Admin:
 
     def _latest(self, statuses: Statuses) -> dict[str, Any] | None:
         """Return the status of the leader, or else that with the latest membership."""
-        known = [status for status in statuses.values() if isinstance(status, dict) and status["store"]]
+        known = [status for status in _answered(statuses).values() if status["store"]]
         store = self._transport.store or next((status["store"] for status in known), "")
         ranked = [
             ((member["epoch"], _leads(member) and member["term"], member["membership_index"]), number, member)
@@ -489,11 +483,7 @@ class Admin:
 
     def _introduce(self, statuses: Statuses) -> None:
         """Tell members where the others are now, since they cannot elect a leader if a majority has moved."""
-        known = {
-            address: status
-            for address, status in statuses.items()
-            if isinstance(status, dict) and status["members"]
-        }
+        known = {address: status for address, status in _answered(statuses).items() if status["members"]}
         if known and not any(map(_leads, known.values())):
             recorded = {id: address for status in known.values() for id, address, _ in status["members"]}
             moved = {
@@ -507,15 +497,13 @@ class Admin:
     def _wanted(self, statuses: Statuses, members: Membership) -> dict[str, str]:
         """Return the address of each wanted member, by id."""
         ids = {member.address: member.id for member in members}
-        answered = {address: answer for address, answer in statuses.items() if isinstance(answer, dict)}
+        answered = _answered(statuses)
         for address, status in statuses.items():
-            if address not in answered and address not in ids:
+            if address in ids:
+                continue
+            if address not in answered:
                 raise QuorumLost(f"the new replica {address} does not answer: {status}")
-            if (
-                address in answered
-                and address not in ids
-                and status["store"] not in ("", self._transport.store)
-            ):
+            if status["store"] not in ("", self._transport.store):
                 raise MixedReplicas(f"{address} belongs to another store; give it an empty directory first")
         wanted = {
             member.id: member.address
@@ -579,17 +567,21 @@ class Admin:
         return totals
 
 
+def _answered(statuses: Statuses) -> dict[str, dict[str, Any]]:
+    return {address: status for address, status in statuses.items() if isinstance(status, dict)}
+
+
+def _errors(statuses: Statuses) -> dict[str, str]:
+    return {address: str(error) for address, error in statuses.items() if isinstance(error, LailaError)}
+
+
 def _leads(status: Any) -> bool:
     return isinstance(status, dict) and status["leader"] == status["id"]
 
 
 def _require_answers(statuses: Statuses, gone: set[str]) -> None:
     """Raise QuorumLost if a member has not answered, and is not among the addresses that are `gone`."""
-    silent = {
-        member_address: str(error)
-        for member_address, error in statuses.items()
-        if isinstance(error, LailaError) and member_address not in gone
-    }
+    silent = {address: error for address, error in _errors(statuses).items() if address not in gone}
     if silent:
         raise QuorumLost(
             f"nothing was changed: {', '.join(silent)} did not answer, and may have later writes. Start them, with "
@@ -600,8 +592,8 @@ def _require_answers(statuses: Statuses, gone: set[str]) -> None:
 
 
 def _require_level(statuses: Statuses, level: int) -> None:
-    for address, status in statuses.items():
-        if isinstance(status, dict) and status["supported_level"] < level:
+    for address, status in _answered(statuses).items():
+        if status["supported_level"] < level:
             raise UpgradeRequired(f"{address} cannot be a member: {_too_old(status, level)}")
 
 
@@ -624,7 +616,7 @@ def _has_quorum(statuses: Statuses) -> bool:
 
 def _may_elect(statuses: Statuses) -> bool:
     """Whether there is no leader, although a majority of some member's voters answers."""
-    known = [status for status in statuses.values() if isinstance(status, dict)]
+    known = _answered(statuses).values()
     ids = {status["id"] for status in known}
     voters = [{id for id, _, voter in status["members"] if voter} for status in known]
     return not _has_quorum(statuses) and any(2 * len(group & ids) > len(group) for group in voters)
@@ -655,7 +647,7 @@ def _with_current_ids(wanted: dict[str, str], current: Membership) -> dict[str, 
 
 def _catch_up(learners: Statuses) -> tuple[int, int]:
     """Return numbers that grow while learners catch up, from the log or from a snapshot."""
-    statuses = [status for status in learners.values() if isinstance(status, dict)]
+    statuses = _answered(learners).values()
     return sum(status["last_index"] for status in statuses), sum(status["received"] for status in statuses)
 
 
