@@ -245,16 +245,12 @@ class AtomicWrite:
 
     Args:
         directory: Where the temporary file is created.
-        unnamed: The descriptor of a file that was already written there without a name (O_TMPFILE), and that no other
-            process has open. If it can be given a name, `taken` is true and nothing needs to be written.
         name: The temporary name. Without one, the file is locked (flock) while its writer lives, so that `sweep` can
             recognize the files of killed writers.
         private: Give access only to this user, instead of also to the directory's group.
     """
 
-    def __init__(self, directory: Path, unnamed: int = -1, *, name: str = "", private: bool = False) -> None:
-        self.taken = False
-        self._unnamed = unnamed
+    def __init__(self, directory: Path, *, name: str = "", private: bool = False) -> None:
         self._directory = directory
         self.path = directory / (name or f"{secrets.token_hex(8)}{TEMPORARY}")
         self._locked = not name
@@ -263,15 +259,8 @@ class AtomicWrite:
         self._published = False
 
     def __enter__(self) -> Self:
-        if self._unnamed >= 0:
-            with contextlib.suppress(OSError):
-                # Without a `src_dir_fd`, which an absolute path ignores, Python 3.11 does not follow the link.
-                os.link(f"/proc/self/fd/{self._unnamed}", self.path, src_dir_fd=self._unnamed)
-                self.taken = True
-                self._descriptor = os.dup(self._unnamed)
-        if not self.taken:
-            flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC | os.O_NOFOLLOW
-            self._descriptor = os.open(self.path, flags, 0o600 if self._private else 0o666)
+        flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC | os.O_NOFOLLOW
+        self._descriptor = os.open(self.path, flags, 0o600 if self._private else 0o666)
         if not self._private:
             share(self._descriptor, self._directory)
             hand_over(self.path)
@@ -289,16 +278,6 @@ class AtomicWrite:
 
     def write(self, data: Buffer) -> None:
         write_all(self._descriptor, data)
-
-    def write_at(self, at: int, data: bytes) -> None:
-        """Write at this offset, without changing the position that `write` uses."""
-        while data:
-            count = os.pwrite(self._descriptor, data, at)
-            at += count
-            data = data[count:]
-
-    def start_writing(self) -> None:
-        start_writing(self._descriptor)
 
     def sync(self) -> None:
         fsync(self._descriptor)
