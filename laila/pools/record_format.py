@@ -27,7 +27,7 @@ from laila.codec import Buffer, Encoded, nbytes_of
 from laila.errors import Corrupt
 from laila.pools.backend import PEEK, Peek
 from laila.system import buffers
-from laila.system.files.durable_files import fdatasync, open_directory, start_writeback, write_all
+from laila.system.files.durable_files import fdatasync, open_directory, start_writing, write_all
 from laila.system.files.extents import Extent, pieces_of
 
 MAX_STEM = 128
@@ -101,7 +101,7 @@ def write_in_pieces(descriptor: int, key: bytes, record: Encoded) -> None:
         if size % _SYNC_STEP < len(piece):
             fdatasync(descriptor)
         elif size % _WRITEBACK_STEP < len(piece):
-            start_writeback(descriptor, size - _WRITEBACK_STEP)
+            start_writing(descriptor, size - _WRITEBACK_STEP)
     os.lseek(descriptor, 0, os.SEEK_SET)
     write_all(descriptor, _START.pack(_MAGIC, _FORMAT, 0, checksum))
 

@@ -222,10 +222,10 @@ def sync_file(path: Path | str) -> None:
         fsync(descriptor)
 
 
-def start_writing(descriptor: int, at: int = 0, size: int = 0) -> None:
-    """Start writeback of this range of a file (by default all of it), so that a later fsync finishes sooner."""
-    with contextlib.suppress(OSError):
-        drop_cached(descriptor, at, size)  # Linux writes dirty pages, and keeps them
+def start_writing(descriptor: int, at: int) -> None:
+    """Start writeback of a file from this offset on, so that a later fsync finishes sooner."""
+    with contextlib.suppress(OSError):  # it is only a hint
+        drop_cached(descriptor, at)  # Linux writes dirty pages, and keeps them
 
 
 def sync_directory(path: Path) -> None:
@@ -373,13 +373,6 @@ def reported(doing: str, passing: tuple[type[Exception], ...] = (LailaError,)) -
         raise
     except OSError as error:
         raise storage_error(doing, error) from error
-
-
-def start_writeback(descriptor: int, offset: int) -> None:
-    """Ask the system to begin writing a file's new pages from `offset` on, so that a later fsync has less to do."""
-    if hasattr(os, "posix_fadvise"):
-        with contextlib.suppress(OSError):  # it is only a hint
-            os.posix_fadvise(descriptor, offset, 0, os.POSIX_FADV_DONTNEED)
 
 
 def write_all(descriptor: int, data: Buffer) -> None:
