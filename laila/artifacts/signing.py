@@ -21,8 +21,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey,
 from laila.artifacts.layout import DID_PREFIX, MAX_AGENT_ID
 from laila.errors import BadConfig, BadName, BadValue, WeakSecret
 from laila.system.concurrency import in_parallel
-from laila.system.files.home import expanded
-from laila.system.files.paths import local_path
+from laila.system.files.paths import expanded, local_path
 from laila.system.identity import Identity
 from laila.system.keyring import Keyring, Role, Secret, cluster_keyring, keyring_of, role_of
 

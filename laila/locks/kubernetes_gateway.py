@@ -23,7 +23,7 @@ from urllib.parse import parse_qsl, urlsplit
 from laila.errors import BadConfig, LockUnavailable
 from laila.locks.lock_server import first_cause
 from laila.system.clock import SYSTEM, Clock
-from laila.system.files.home import expanded
+from laila.system.files.paths import expanded
 from laila.system.host_port import format_address
 from laila.system.jitter import jitter
 from laila.system.servers.server_address import ServerAddress, client_library, one_line

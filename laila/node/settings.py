@@ -19,8 +19,7 @@ from typing import Any, TypeVar
 
 from laila.errors import BadConfig
 from laila.peering.limits import GIB, MIB, Limits, memory
-from laila.system.files.home import expanded
-from laila.system.files.paths import local_path
+from laila.system.files.paths import expanded, local_path
 from laila.system.host_port import WILDCARDS, format_address, split_address
 
 T = TypeVar("T")

@@ -22,7 +22,7 @@ from urllib.parse import quote, unquote
 
 from laila.errors import BadConfig
 from laila.system.display.store_argument import StoreArgument
-from laila.system.files.home import expanded
+from laila.system.files.paths import expanded
 from laila.system.host_port import split_address
 from laila.system.name_rules import check_application_name
 

@@ -31,7 +31,7 @@ from laila.errors import (
 )
 from laila.system.authorities import credential
 from laila.system.files.durable_files import fsync, reported
-from laila.system.files.home import expanded
+from laila.system.files.paths import expanded
 from laila.system.keyring import Role, role_of
 from laila.system.secret import new_secret, weakness
 

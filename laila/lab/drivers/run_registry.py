@@ -24,8 +24,7 @@ from typing import Any
 from laila.errors import BadConfig, LabError
 from laila.lab.drivers.process_id import ProcessId
 from laila.system.files.durable_files import TEMPORARY, add_name, closing, replace_durably
-from laila.system.files.home import expanded
-from laila.system.files.paths import local_path
+from laila.system.files.paths import expanded, local_path
 from laila.system.tables import build
 
 _RUN_IDS = f"{'[0-9]' * 8}-{'[0-9]' * 6}-{'[0-9a-f]' * 8}"

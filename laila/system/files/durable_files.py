@@ -18,8 +18,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Self
 
 from laila.errors import BadConfig, LailaError, StorageError
-from laila.system.files.home import expanded
-from laila.system.files.paths import local_path
+from laila.system.files.paths import expanded, local_path
 from laila.system.files.revalidation import revalidate
 
 if TYPE_CHECKING:

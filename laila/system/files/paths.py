@@ -33,3 +33,14 @@ def local_path(path: str | os.PathLike[str], what: str) -> Path:
             f"{what} must be a path, but it is an address; give a path on this machine or on a mounted volume"
         )
     return Path(text)
+
+
+def expanded(path: str | Path, advice: str = "write the path without ~") -> Path:
+    """Replace `~` or `~USER` at the beginning of a path. Raises BadConfig with the advice if there is no such home.
+
+    A user may have none, as in a container that runs under an arbitrary user id.
+    """
+    try:
+        return local_path(path, "the value").expanduser()
+    except RuntimeError:
+        raise BadConfig(f"{path} cannot be found, because the user has no home directory; {advice}") from None

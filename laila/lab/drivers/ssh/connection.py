@@ -22,7 +22,7 @@ from typing import Any
 from laila.errors import BadConfig, LabError
 from laila.lab.drivers.ssh.known_hosts import KnownKeys, parse
 from laila.lab.topology import HostSpec
-from laila.system.files.home import expanded
+from laila.system.files.paths import expanded
 from laila.system.host_port import format_address
 
 CONNECT_TIMEOUT = 10.0
