@@ -6,10 +6,10 @@ The layouts and names are those of `sys/mount.h`, fcntl(2) and sysctl(3) of macO
 from __future__ import annotations
 
 import fcntl
-import functools
 import os
 import struct
-from typing import Any
+
+from laila.system import libc
 
 IS_MACOS = os.uname().sysname == "Darwin"
 _STATFS = struct.Struct("72x 16s 1024s 1024s 32x")
@@ -25,9 +25,9 @@ def file_system(place: str | os.PathLike[str] | int) -> tuple[str, str, str]:
 
     name, argument = ("fstatfs", place) if isinstance(place, int) else ("statfs", os.fsencode(place))
     # On Intel processors the plain name is the function for the layout with 32-bit inodes.
-    function = _function(f"{name}$INODE64") or _function(name)
+    function = getattr(libc.library(), f"{name}$INODE64", None) or getattr(libc.library(), name)
     buffer = ctypes.create_string_buffer(_STATFS.size)
-    _require(function(argument, buffer))
+    libc.checked(function(argument, buffer))
     fstype, point, source = map(_text, _STATFS.unpack(buffer.raw))
     return fstype, point, source
 
@@ -38,7 +38,7 @@ def boot_id() -> str:
 
     buffer = ctypes.create_string_buffer(64)
     size = ctypes.pointer(ctypes.c_size_t(len(buffer)))
-    _require(_function("sysctlbyname")(b"kern.bootsessionuuid", buffer, size, None, ctypes.c_size_t(0)))
+    libc.checked(libc.library().sysctlbyname(b"kern.bootsessionuuid", buffer, size, None, ctypes.c_size_t(0)))
     return _text(buffer.raw)
 
 
@@ -58,21 +58,6 @@ def raise_file_limit() -> None:
 
     if resource.getrlimit(resource.RLIMIT_NOFILE)[0] == _DEFAULT_FILES:
         open_files.raise_file_limit(_MAX_FILES)
-
-
-@functools.cache
-def _function(name: str) -> Any:
-    """Return a function of the C library; None when it has none of this name."""
-    import ctypes
-
-    return getattr(ctypes.CDLL(None, use_errno=True), name, None)
-
-
-def _require(result: int) -> None:
-    if result:
-        import ctypes
-
-        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
 
 
 def _text(field: bytes) -> str:

@@ -8,14 +8,13 @@ from __future__ import annotations
 
 import _thread
 import contextlib
-import functools
 import os
 import signal
 import struct
 import sys
 import threading
-from typing import Any
 
+from laila.system import libc
 from laila.system.green_threads import threads_are_green
 from laila.system.macos import IS_MACOS
 
@@ -57,14 +56,7 @@ def interrupt_ends_waits() -> bool:
     import ctypes  # `signal` can set the flag, but not read it
 
     action = ctypes.create_string_buffer(_SIGACTION.size)
-    if _c_library().sigaction(signal.SIGINT, None, action) != 0:
+    if libc.library().sigaction(signal.SIGINT, None, action) != 0:
         return False
     (flags,) = _SIGACTION.unpack(action.raw)
     return not flags & _SA_RESTART
-
-
-@functools.cache
-def _c_library() -> Any:
-    import ctypes
-
-    return ctypes.CDLL(None)

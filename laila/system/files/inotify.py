@@ -8,6 +8,8 @@ import struct
 from collections.abc import Iterator
 from pathlib import Path
 
+from laila.system import libc
+
 AVAILABLE = os.uname().sysname == "Linux"
 _MOVED_FROM = 0x40
 _MOVED_TO = 0x80
@@ -22,17 +24,13 @@ class ChangedNames:
     """Reports the names that appear in, are replaced in, or disappear from the added directories. Raises OSError."""
 
     def __init__(self) -> None:
-        import ctypes  # Python has no module for inotify
-
-        self._libc = ctypes.CDLL(None, use_errno=True)
-        self._errno = ctypes.get_errno
         self._selector = selectors.PollSelector()
-        self._descriptor = self._checked(self._libc.inotify_init1(os.O_CLOEXEC | os.O_NONBLOCK))
+        self._descriptor = libc.checked(libc.library().inotify_init1(os.O_CLOEXEC | os.O_NONBLOCK))
         self._selector.register(self._descriptor, selectors.EVENT_READ)
 
     def add(self, directory: Path) -> None:
         mask = _MOVED_FROM | _MOVED_TO | _CREATE | _DELETE | _ONLY_DIRECTORY
-        self._checked(self._libc.inotify_add_watch(self._descriptor, os.fsencode(directory), mask))
+        libc.checked(libc.library().inotify_add_watch(self._descriptor, os.fsencode(directory), mask))
 
     def read(self, timeout: float) -> Iterator[str]:
         """Yield the next names, or none after `timeout` seconds. An empty name means that some may have been missed."""
@@ -46,8 +44,3 @@ class ChangedNames:
     def close(self) -> None:
         self._selector.close()
         os.close(self._descriptor)
-
-    def _checked(self, result: int) -> int:
-        if result < 0:
-            raise OSError(self._errno(), os.strerror(self._errno()))
-        return result

@@ -13,6 +13,8 @@ import os
 import sys
 from typing import Any
 
+from laila.system.libc import last_error
+
 _MAP_FIXED = 0x10
 _MAP_NORESERVE = 0x4000 if sys.platform == "linux" else 0
 _MADV_POPULATE_READ = 22
@@ -30,7 +32,7 @@ def map_file(descriptor: int, size: int, *, shared: bool = False) -> mmap.mmap:
     address = _address_of(area)
     protection = mmap.PROT_READ | mmap.PROT_WRITE
     if _libc().mmap(address, size, protection, flags | _MAP_FIXED, descriptor, 0) != address:
-        raise _last_error()
+        raise last_error()
     return area
 
 
@@ -44,7 +46,7 @@ def page_in(area: mmap.mmap, at: int, size: int) -> bool:
         if not can_populate():
             return _copy_from_each_page(area, begin, at + size)
         if _libc().madvise(_address_of(area) + begin, at + size - begin, _MADV_POPULATE_READ):
-            raise _last_error()
+            raise last_error()
     except OSError as error:
         if error.errno != errno.EFAULT:
             raise
@@ -82,12 +84,6 @@ def _address_of(area: mmap.mmap) -> int:
     import ctypes
 
     return ctypes.addressof(ctypes.c_char.from_buffer(area))
-
-
-def _last_error() -> OSError:
-    import ctypes
-
-    return OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
 
 
 @functools.cache

@@ -16,7 +16,6 @@ from __future__ import annotations
 
 import contextlib
 import errno
-import functools
 import os
 import time
 from collections.abc import Callable
@@ -24,6 +23,7 @@ from pathlib import Path
 from typing import TypeVar
 
 from laila.errors import LailaError
+from laila.system import libc
 
 T = TypeVar("T")
 
@@ -66,7 +66,7 @@ def revalidate(path: str | os.PathLike[str], fstype: str | None = None) -> None:
 
 def refresh_directory(path: str | os.PathLike[str]) -> bool:
     """Ask the server whether a directory has changed, so that NFS forgets its names. Return False if it is missing."""
-    return _statx()(os.fsencode(path)) not in MISSING
+    return _statx(os.fsencode(path)) not in MISSING
 
 
 def _find_if_listed(path: str) -> None:
@@ -121,28 +121,22 @@ def _forget_missing(path: str | os.PathLike[str]) -> None:
         os.close(os.open(path, os.O_RDONLY | os.O_CREAT | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC, 0))
 
 
-@functools.cache
-def _statx() -> Callable[[bytes], int]:
-    """Return a function that calls statx(2) with AT_STATX_FORCE_SYNC, and returns the error number or 0."""
+def _statx(path: bytes) -> int:
+    """Call statx(2) with AT_STATX_FORCE_SYNC, and return the error number or 0."""
     import ctypes  # only network volumes need it
 
-    function = getattr(ctypes.CDLL(None, use_errno=True), "statx", None)
-
-    def call(path: bytes) -> int:
-        if function is not None:
-            result = ctypes.create_string_buffer(_STATX_SIZE)
-            if function(_AT_FDCWD, path, _AT_STATX_FORCE_SYNC, _STATX_BASIC_STATS, result) == 0:
-                return 0
-            if (number := ctypes.get_errno()) not in (errno.ENOSYS, errno.EPERM):
-                return number
-        try:  # macOS, an old C library, or a filter of system calls
-            with os.scandir(path) as entries:
-                next(entries, None)
-        except OSError as error:
-            return error.errno or 0
-        return 0
-
-    return call
+    if function := getattr(libc.library(), "statx", None):
+        result = ctypes.create_string_buffer(_STATX_SIZE)
+        if function(_AT_FDCWD, path, _AT_STATX_FORCE_SYNC, _STATX_BASIC_STATS, result) == 0:
+            return 0
+        if (number := ctypes.get_errno()) not in (errno.ENOSYS, errno.EPERM):
+            return number
+    try:  # macOS, an old C library, or a filter of system calls
+        with os.scandir(path) as entries:
+            next(entries, None)
+    except OSError as error:
+        return error.errno or 0
+    return 0
 
 
 def read_current(
