@@ -21,7 +21,7 @@ from __future__ import annotations
 import contextlib
 import math
 import os
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from queue import Empty, SimpleQueue
 from typing import ClassVar, Literal, cast
@@ -230,10 +230,27 @@ class TableService(LockService):
 
     # -- calls --
 
-    def ask(self, calls: Sequence[LockCall], timeout: float) -> Answers:
+    def ask(
+        self,
+        calls: Sequence[LockCall],
+        timeout: float,
+        on_doubt: Callable[[], None] = lambda: None,
+        has_given_up: Callable[[], bool] = lambda: False,
+    ) -> Answers:
         """Return the answers to calls within `timeout` seconds. Raises LockUnavailable."""
-        with self._as_lock_errors():
-            return self._retry(calls, timeout)
+        deadline = self.clock.boot() + timeout
+        pause = _FIRST_PAUSE
+        while True:
+            try:
+                return self._attempt(calls, deadline, on_doubt, has_given_up)
+            except LailaError as error:
+                if not is_transient(error) or self.clock.boot() + pause >= deadline:
+                    raise self._lock_error(error) from error
+            self.clock.sleep(pause)
+            pause = min(2 * pause, _MAX_PAUSE)
+            if has_given_up():
+                raise _GivenUpError
+            calls = _without_waiting(calls)
 
     def ask_for_caller(
         self,
@@ -242,8 +259,7 @@ class TableService(LockService):
         has_given_up: Callable[[], bool] = lambda: False,
     ) -> Answers:
         """Return the answers to calls for which a caller of the lock waits. Raises LockUnavailable."""
-        with self._as_lock_errors():
-            return self._retry(calls, calls[0].wait + self.settings.timeout, on_doubt, has_given_up)
+        return self.ask(calls, calls[0].wait + self.settings.timeout, on_doubt, has_given_up)
 
     def ask_persistently(
         self,
@@ -254,35 +270,10 @@ class TableService(LockService):
         """Return the answers to calls, with the timeouts, retries and errors of the table's other calls."""
         return self.table.persist(partial(self._attempt, calls, math.inf, on_doubt, has_given_up))
 
-    @contextlib.contextmanager
-    def _as_lock_errors(self) -> Iterator[None]:
-        try:
-            yield
-        except LailaError as error:
-            if is_transient(error) or is_full(error):
-                raise LockUnavailable(f"{self.table.location} cannot lock now: {error}") from error
-            raise LockRefused(f"{self.table.location} cannot lock: {error}") from error
-
-    def _retry(
-        self,
-        calls: Sequence[LockCall],
-        timeout: float,
-        on_doubt: Callable[[], None] = lambda: None,
-        has_given_up: Callable[[], bool] = lambda: False,
-    ) -> Answers:
-        deadline = self.clock.boot() + timeout
-        pause = _FIRST_PAUSE
-        while True:
-            try:
-                return self._attempt(calls, deadline, on_doubt, has_given_up)
-            except LailaError as error:
-                if not is_transient(error) or self.clock.boot() + pause >= deadline:
-                    raise
-            self.clock.sleep(pause)
-            pause = min(2 * pause, _MAX_PAUSE)
-            if has_given_up():
-                raise _GivenUpError
-            calls = _without_waiting(calls)
+    def _lock_error(self, error: LailaError) -> LailaError:
+        if is_transient(error) or is_full(error):
+            return LockUnavailable(f"{self.table.location} cannot lock now: {error}")
+        return LockRefused(f"{self.table.location} cannot lock: {error}")
 
     def _attempt(
         self,
