@@ -98,9 +98,6 @@ _SOURCE_OPTIONS = (
 )
 
 
-_OpenSite = Callable[[], contextlib.AbstractContextManager[tuple[Site, TrustSet]]]
-
-
 @contextlib.contextmanager
 def _as_job() -> Iterator[None]:
     # A Job is stopped with SIGTERM, and should remove its unfinished file or upload.
@@ -241,8 +238,7 @@ def create(arguments: argparse.Namespace) -> int:
     to_pipe = arguments.target == _PIPE
     if arguments.keep is not None and (to_pipe or arguments.keep < 1):
         raise BadConfig(_KEEP_USAGE)
-    open_site = partial(_open_site, arguments)
-    result = _to_pipe(open_site) if to_pipe else _to_folder(open_site, arguments.target, arguments.keep)
+    result = _to_pipe(arguments) if to_pipe else _to_folder(arguments)
     lines = _summary_lines("wrote" if to_pipe else "wrote and verified", result)
     lines += [f"deleted {name}" for name in result["deleted"]]
     with contextlib.redirect_stdout(sys.stderr if to_pipe else sys.stdout):
@@ -266,14 +262,14 @@ def _listed(names: Collection[str]) -> str:
     return plain(first_few(list(names), _MAX_LISTED))
 
 
-def _to_pipe(open_site: _OpenSite) -> dict[str, Any]:
+def _to_pipe(arguments: argparse.Namespace) -> dict[str, Any]:
     if sys.stdout.isatty():
         raise BadConfig(
             "standard output is a terminal; redirect it to a file, and use `kubectl exec` without -t, or "
             "`docker compose exec -T`"
         )
     with (
-        open_site() as (site, trust),
+        _open_site(arguments) as (site, trust),
         ProgressBar("backing up") as bar,
         reported("write to standard output"),
         # With PYTHONUNBUFFERED, `sys.stdout.buffer` may write only a part of its argument.
@@ -282,11 +278,12 @@ def _to_pipe(open_site: _OpenSite) -> dict[str, Any]:
         return _described(_dump(site, trust, output.write, bar), "standard output") | {"deleted": []}
 
 
-def _to_folder(open_site: _OpenSite, target: str, keep: int | None) -> dict[str, Any]:
-    with open_folder(target) as (folder, name):
+def _to_folder(arguments: argparse.Namespace) -> dict[str, Any]:
+    keep = arguments.keep
+    with open_folder(arguments.target) as (folder, name):
         if name and keep:
             raise BadConfig(_KEEP_USAGE)
-        with open_site() as (site, trust):
+        with _open_site(arguments) as (site, trust):
             name = name or generated_name(site.id)
             try:
                 summary = _to_file(site, trust, folder, name)

@@ -201,8 +201,7 @@ def _peer(arguments: argparse.Namespace) -> Iterator[Any]:
         return
     address = address_of("node", arguments.node, ("LAILA_NODE", "LAILA_LISTEN"), "127.0.0.1:7400").reachable()
     secret = command_keyring(arguments.secret_file)
-    policy = command_policy(arguments)
-    try:
+    with command_policy(arguments) as policy:
         try:
             peer_id = policy.communication.add_tcpip_peer(
                 address.host, address.port, secret, timeout=arguments.timeout
@@ -211,8 +210,6 @@ def _peer(arguments: argparse.Namespace) -> Iterator[Any]:
             raise Unreachable(f"{error.message}; is the node running, and is --node correct?") from error
         peer = policy.peers[peer_id]
         yield peer.at(arguments.at) if arguments.at else peer
-    finally:
-        policy.close()
 
 
 def _finish(call: LinkFuture, timeout: float) -> Any:

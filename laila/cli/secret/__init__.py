@@ -60,17 +60,13 @@ def new(arguments: argparse.Namespace) -> None:
     print_result(arguments, {"secret": secret}, secret)
 
 
-def _role_argument(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("role", choices=("read", "write"), help="only read, or read and write")
-
-
 @command(
     "Print a credential for applications, which use it in place of the secret. It can connect to the\n"
     "nodes and use their pools and stores, but cannot be a node or change the members.\n"
     "During a rotation there is one line for each secret.",
     "examples:\n  laila secret credential write --secret-file secret > credential && chmod 600 credential\n"
     "  kubectl exec laila-0 -- laila secret credential read",
-    _role_argument,
+    option("ROLE", "only read, or read and write", choices=("read", "write"), metavar=None),
     option("--secret-file FILE", "the secret of the cluster (or LAILA_SECRET_FILE)"),
     summary="print a read-only or read-write credential for applications",
     json='print {"credentials": ["…"]}',
