@@ -11,8 +11,7 @@ Rules
 - A listing is only a hint (s3_listing.py).
 - Some servers ignore `If-Match` in a DELETE, so deleting an expired entry could delete a newer one. There its object is
   replaced with a *tombstone* of one byte, which counts as no record.
-- A new object's name has at most 255 bytes after the pool's prefix; a longer key is named by its hash. Objects that
-  were stored under a longer name keep it, so an entry has one object, on which a swap is atomic.
+- An object's name has at most 255 bytes after the pool's prefix; a longer key is named by its hash.
 
 S3 pools do not report themselves as durable, not even at AWS. The API does not show whether a server syncs, and boto3
 can take another endpoint from the environment.
@@ -84,11 +83,9 @@ from laila.system.servers.server_clock import ServerClock
 PART = 64 << 20
 """Bytes of a part; objects up to this size are uploaded in one request."""
 MAX_NAME = 255 - len(RECORD_SUFFIX)
-"""Longest encoded key in the name of a new object. AWS allows names of 1024 bytes, but MinIO and SeaweedFS allow 255
+"""Longest encoded key in the name of an object. AWS allows names of 1024 bytes, but MinIO and SeaweedFS allow 255
 between two slashes, and Garage allows 479 in all (docs/operate/servers.md).
 """
-MAX_STORED_NAME = 800
-"""Longest encoded key in the name of an object that exists already."""
 EXAMPLE = "s3://bucket/prefix?endpoint=https://s3.example.org&region=us-east-1"
 OPTIONS = ("endpoint", "region", "profile")
 TRIES = 3
@@ -270,7 +267,7 @@ class S3Backend(Backend, BatchRemoving, DatedListing, Searchable, Served, Shared
 
         def put(item: tuple[bytes, Encoded]) -> None:
             if replace:
-                self._put(self._locate(item[0]), pack(*item), {})
+                self._put(self._name(item[0]), pack(*item), {})
             else:
                 self._replace_if(item[0], None, item[1])
 
@@ -296,7 +293,7 @@ class S3Backend(Backend, BatchRemoving, DatedListing, Searchable, Served, Shared
         pieces = pack(key, after)
         supported = self._conditions(pieces)
         self._require(supported.creates if before is None else bool(supported.form), pieces)
-        name = self._locate(key)
+        name = self._name(key)
         head = self._head(name)
         if head is None:
             return before is None and self._put(name, pieces, {"IfNoneMatch": "*"}) is not None
@@ -310,7 +307,7 @@ class S3Backend(Backend, BatchRemoving, DatedListing, Searchable, Served, Shared
         pieces = pack(encoded, record)
         supported = self._conditions(pieces)
         self._require(supported.creates and supported.exact, pieces)
-        name = self._locate(encoded)
+        name = self._name(encoded)
         if tag is None:
             created = self._put(name, pieces, {"IfNoneMatch": "*"})
             if created is not None or (head := self._head(name)) is None or _is_record(head):
@@ -322,7 +319,7 @@ class S3Backend(Backend, BatchRemoving, DatedListing, Searchable, Served, Shared
 
     def _remove_if(self, key: bytes, record: Encoded) -> bool:
         self._require(bool(self._conditions([]).form), [])
-        head = self._head(self._locate(key))
+        head = self._head(self._name(key))
         if head is None or head["Metadata"].get(_DIGEST) != _digest(pack(key, record)):
             return False
         return self._remove_object(key, head)
@@ -330,7 +327,7 @@ class S3Backend(Backend, BatchRemoving, DatedListing, Searchable, Served, Shared
     def remove_tagged(self, key: str, tag: str) -> bool:
         # Some servers confirm the conditional deletion of an object that does not exist.
         (encoded,) = encode_keys(self, [key])
-        head = self._head(self._locate(encoded))
+        head = self._head(self._name(encoded))
         if head is None or not _is_record(head) or _tag(head) != tag:
             return False
         return self._remove_object(encoded, head)
@@ -341,8 +338,8 @@ class S3Backend(Backend, BatchRemoving, DatedListing, Searchable, Served, Shared
         condition = {"IfMatch": form.format(_tag(head))}
         # An object without a version id in a versioned bucket gets a tombstone, which every server handles well.
         if head.get("VersionId") != "null" and self._deletes_conditionally(form):
-            return self._delete(self._locate(key), condition)
-        return self._put(self._locate(key), [_TOMBSTONE], condition) is not None
+            return self._delete(self._name(key), condition)
+        return self._put(self._name(key), [_TOMBSTONE], condition) is not None
 
     def _delete(self, name: str, condition: dict[str, str]) -> bool:
         delete = self._client(once=True).delete_object
@@ -356,12 +353,11 @@ class S3Backend(Backend, BatchRemoving, DatedListing, Searchable, Served, Shared
 
     def remove(self, keys: Sequence[str]) -> int:
         def remove(key: bytes) -> bool:
-            # A put that raced with a delete can leave both names. The hidden one goes first, so it never shows.
-            heads = {name: self._head(name) for name in dict.fromkeys((self._name(key), self._locate(key)))}
-            for name, head in heads.items():
-                if head is not None:
-                    self._delete(name, {})
-            return any(map(_is_record, heads.values()))
+            name = self._name(key)
+            head = self._head(name)
+            if head is not None:
+                self._delete(name, {})
+            return _is_record(head)
 
         return sum(self._change_each(remove, encode_keys(self, keys)))
 
@@ -387,16 +383,12 @@ class S3Backend(Backend, BatchRemoving, DatedListing, Searchable, Served, Shared
     def tags_named(self, prefix: str) -> Iterator[tuple[str, str]]:
         require_open(self)
         objects = ((one["Key"].removeprefix(self._prefix), _tag(one)) for one in self._list())
-        seen: set[str] = set()
         while tags := dict(islice(objects, 1000)):
             hashed = [name for name in tags if name.endswith(HASHED_SUFFIX)]
             inside = dict(zip(hashed, self._each(self._key_inside, hashed), strict=True))
             for name, tag in tags.items():
-                key = inside[name] if name in inside else decode_file_name(name, MAX_STORED_NAME)
-                if key is not None and key not in seen:
-                    raw = key.encode()
-                    if file_name(raw, MAX_NAME) != file_name(raw, MAX_STORED_NAME):  # it may have both names
-                        seen.add(key)
+                key = inside[name] if name in inside else decode_file_name(name, MAX_NAME)
+                if key is not None:
                     yield key, tag
 
     def measure(self, *, sizes: bool) -> Usage:
@@ -424,11 +416,11 @@ class S3Backend(Backend, BatchRemoving, DatedListing, Searchable, Served, Shared
         return self._each(self._entry, encode_keys(self, keys))
 
     def tags(self, keys: Sequence[str]) -> list[str | None]:
-        heads = self._each(lambda key: self._head(self._locate(key)), encode_keys(self, keys))
+        heads = self._each(lambda key: self._head(self._name(key)), encode_keys(self, keys))
         return [_tag(head) if head and _is_record(head) else None for head in heads]
 
     def sizes(self, keys: Sequence[str]) -> list[int | None]:
-        names = list(map(self._locate, encode_keys(self, keys)))
+        names = list(map(self._name, encode_keys(self, keys)))
         wanted = sorted(set(names))
         found: list[Listed] = []
         while len(wanted) > 1:  # each page begins at the first name that is still unknown
@@ -463,17 +455,17 @@ class S3Backend(Backend, BatchRemoving, DatedListing, Searchable, Served, Shared
         return peek_many(self._beginnings, encode_keys(self, keys))
 
     def _beginnings(self, keys: list[bytes], size: int) -> list[bytes | None]:
-        prefixes = self._each(lambda key: self._read_prefix(self._locate(key), size), keys)
+        prefixes = self._each(lambda key: self._read_prefix(self._name(key), size), keys)
         return [prefix[1] if prefix and _is_record(prefix[0]) else None for prefix in prefixes]
 
     def find(self, keys: Sequence[str]) -> list[bool]:
-        return self._each(lambda key: _is_record(self._head(self._locate(key))), encode_keys(self, keys))
+        return self._each(lambda key: _is_record(self._head(self._name(key))), encode_keys(self, keys))
 
     def _entry(self, key: bytes) -> tuple[Encoded, str] | None:
         """Return an object's record and tag; read it again when the connection ended in the middle."""
         from botocore.exceptions import BotoCoreError, HTTPClientError
 
-        name = self._locate(key)
+        name = self._name(key)
         whole = memoryview(b"")
         with self._translate_errors("read", absent_is_none=True):
             for again in range(TRIES - 1, -1, -1):
@@ -499,7 +491,7 @@ class S3Backend(Backend, BatchRemoving, DatedListing, Searchable, Served, Shared
 
     def fingerprint(self, key: str) -> object:
         require_open(self)
-        head = self._head(self._locate(key.encode()))
+        head = self._head(self._name(key.encode()))
         return head and head["Metadata"].get(_DIGEST)
 
     def _head(self, name: str) -> Mapping[str, Any] | None:
@@ -853,19 +845,8 @@ class S3Backend(Backend, BatchRemoving, DatedListing, Searchable, Served, Shared
         raise failure
 
     def _name(self, key: bytes) -> str:
-        """Return the name for a new object."""
+        """Return the name of an entry's object."""
         return self._prefix + file_name(key, MAX_NAME)
-
-    def _locate(self, key: bytes) -> str:
-        """Return the name of the entry's object: a long one if such an object exists, else that for a new object."""
-        name = self._name(key)
-        long_name = file_name(key, MAX_STORED_NAME)
-        # A listing works on every server, whereas MinIO answers a GET of a long name with an error.
-        if name != self._prefix + long_name:
-            for listed in self._list(long_name[: MAX_NAME + 1], tombstones=True):
-                if listed["Key"] == self._prefix + long_name:
-                    return self._prefix + long_name
-        return name
 
     def close(self) -> None:
         with self._client_lock:

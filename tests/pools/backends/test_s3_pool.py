@@ -12,7 +12,6 @@ from laila.pools import S3Pool
 from laila.pools.backends import s3 as s3_module
 from laila.pools.backends import s3_client
 from laila.pools.backends.s3_listing import listing
-from laila.pools.record_format import file_name, pack
 from tests.locks.servers import PASSWORD
 from tests.pools.pool_conformance import content, record
 from tests.pools.proxies import MovingAddress
@@ -148,22 +147,6 @@ def test_object_names_fit_minio_seaweedfs_and_garage(server: S3Server) -> None:
         assert len(names) == 4
         assert max(len(part) for name in names for part in name.split("/")) == 255
         assert max(map(len, names)) <= 479
-
-
-@pytest.mark.parametrize("key", ["k" * 252, "k" * 800, "K" * 100], ids=["252", "800", "escaped"])
-def test_an_entry_stored_under_a_long_name_stays_one_usable_entry(server: S3Server, key: str) -> None:
-    with S3Pool(server.at(pool="stored")) as pool:
-        name = pool.backend._prefix + file_name(key.encode(), 800)
-        pool.backend._upload(name, list(pack(key.encode(), record(b"one"))), {}, large=False)
-        assert content(pool.get(key)) == content(record(b"one"))
-        assert not pool.exists(key + "k")
-        assert not pool.swap(key, None, record(b"two"))
-        assert pool.swap(key, record(b"one"), record(b"two"))
-        pool.put(key, record(b"three"))
-        assert (pool.keys(), pool.count()) == ([key], 1)
-        assert content(pool.get(key)) == content(record(b"three"))
-        assert pool.delete(key)
-        assert pool.count() == 0
 
 
 def test_a_pool_below_the_prefix_of_another_is_separate(server: S3Server) -> None:
