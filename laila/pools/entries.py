@@ -794,8 +794,7 @@ def require_content(reference: str, record: Encoded) -> None:
     if not selector.startswith((DIGEST, COPY)):
         return
     digest = selector.partition("=")[2]
-    # In old backups, the digest covers the deadline.
-    if digest != content_digest(record) and digest != record_digest(record):
+    if digest != content_digest(record):
         raise EntryNotFound(
             f"the entry {name} does not match the manifest's digest; look for the manifest in another pool",
             missing=(reference,),

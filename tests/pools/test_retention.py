@@ -19,8 +19,7 @@ from laila.peering.peer import Peer
 from laila.peering.verbs.call_future import ListingFuture
 from laila.peering.wire.messages import KEYS, pack
 from laila.pools import FilesystemPool, MemoryPool, Pool, SqlitePool, expiry, manifest_index
-from laila.pools.entries import Entry, record_digest
-from laila.pools.ids import COPY
+from laila.pools.entries import Entry
 from tests.support.clock import ManualClock
 
 HOUR = 3600
@@ -182,11 +181,6 @@ def test_a_persisted_copy_keeps_its_deadline(pool: Pool) -> None:
         policy.memorize(laila.constant(1, nickname="n", ttl=HOUR), pool=pool).wait()
         policy.remember("n", pool=pool, persist=True).wait()
         assert policy.keys(prefix="n").data[0].expires == pool.keys(prefix="n")[0].expires
-
-
-def test_a_manifest_of_an_old_backup_names_a_record_with_its_deadline() -> None:
-    record = encode(["constant", None, 0, 100.0, None, 60.0, 160.0, "kept"])
-    assert Entry.from_record(f"id{COPY}{record_digest(record)}", record).data == "kept"
 
 
 def test_conditions_and_waits_take_an_expired_entry_for_absent(peer: Peer, pool: Pool) -> None:
