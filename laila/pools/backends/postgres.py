@@ -34,10 +34,8 @@ from laila.codec import Encoded
 from laila.errors import Corrupt
 from laila.pools.backend import (
     Backend,
-    BatchRemoving,
     Peek,
     PoolIdentity,
-    Searchable,
     Served,
     Shared,
     Tagged,
@@ -148,7 +146,7 @@ class PostgresPool(Pool):
         self.server = self.backend.server
 
 
-class PostgresBackend(Backend, BatchRemoving, Searchable, Served, Shared, Tagged, TagListing):
+class PostgresBackend(Backend, Served, Shared, Tagged, TagListing):
     def __init__(self, options: ServerOptions) -> None:
         self.name = options.name
         self.timeout = options.timeout
@@ -240,9 +238,6 @@ class PostgresBackend(Backend, BatchRemoving, Searchable, Served, Shared, Tagged
 
     def keys_named(self, prefix: str) -> list[str]:
         return self._keys("AND name <> '' AND name >= $2 AND name < $3", *name_range(prefix))
-
-    def keys_from(self, prefix: str) -> list[str]:
-        return self.keys_named(prefix)
 
     def tags_named(self, prefix: str) -> list[tuple[str, str]]:
         keys = self.keys_named(prefix) if prefix else self.keys()

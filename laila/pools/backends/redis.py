@@ -28,7 +28,6 @@ from laila.pools.backend import (
     Backend,
     Peek,
     PoolIdentity,
-    Searchable,
     Served,
     Shared,
     Usage,
@@ -149,7 +148,7 @@ class RedisPool(Pool):
         self.server = self.backend.server
 
 
-class RedisBackend(Backend, Searchable, Served, Shared):
+class RedisBackend(Backend, Served, Shared):
     durability = "depends on the server"
 
     def __init__(self, options: ServerOptions) -> None:

@@ -41,11 +41,9 @@ from laila.errors import BadConfig, Corrupt, StorageError
 from laila.pools.backend import (
     MAX_KEY_BYTES,
     Backend,
-    BatchRemoving,
     DatedListing,
     Peek,
     PoolIdentity,
-    Searchable,
     Served,
     Shared,
     Tagged,
@@ -227,7 +225,7 @@ class S3Pool(Pool):
         self.bucket = self.backend.bucket
 
 
-class S3Backend(Backend, BatchRemoving, DatedListing, Searchable, Served, Shared, Tagged, TagListing):
+class S3Backend(Backend, DatedListing, Served, Shared, Tagged, TagListing):
     durability = "depends on the server"
     peeks_cheaply = True
     writes_in_order = False

@@ -25,9 +25,7 @@ from laila.errors import Corrupt, StorageError
 from laila.pools.backend import (
     PEEK,
     Backend,
-    BatchRemoving,
     Peek,
-    Searchable,
     Shared,
     TagListing,
     Usage,
@@ -36,7 +34,6 @@ from laila.pools.backend import (
     decode_keys,
     encode_keys,
     encode_records,
-    remove_unchanged,
     require_open,
 )
 from laila.pools.backends.name_index import indexed_name, name_range
@@ -104,7 +101,7 @@ class SqlitePool(Pool):
         self.opener = partial(SqlitePool, self.path)
 
 
-class SqliteBackend(Backend, BatchRemoving, Searchable, Shared, TagListing):
+class SqliteBackend(Backend, Shared, TagListing):
     recheck_interval = 0.1  # SQLite tells no other process about a commit
 
     def __init__(self, path: Path) -> None:
@@ -149,7 +146,7 @@ class SqliteBackend(Backend, BatchRemoving, Searchable, Shared, TagListing):
             if not is_full(error):
                 raise
         # The log may still have space for one at a time.
-        return remove_unchanged(self, records, in_batch=False)
+        return super().remove_unchanged(records)
 
     def remove(self, keys: Sequence[str]) -> int:
         encoded = encode_keys(self, keys)
