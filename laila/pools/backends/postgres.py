@@ -33,11 +33,7 @@ from typing import Any, ClassVar, NamedTuple, TypeVar
 from laila.codec import Encoded
 from laila.errors import Corrupt
 from laila.pools.backend import (
-    Backend,
-    Peek,
     PoolIdentity,
-    Served,
-    Shared,
     Tagged,
     TagListing,
     Usage,
@@ -48,9 +44,9 @@ from laila.pools.backend import (
 )
 from laila.pools.backends import postgres_sql as sql
 from laila.pools.backends.name_index import indexed_name, name_range
-from laila.pools.backends.server import ServerNamespace, ServerOptions, system_reason
+from laila.pools.backends.server import ServerBackend, ServerOptions, system_reason
 from laila.pools.base import Pool, PoolCapabilities
-from laila.pools.record_format import pack, packed_size, peek_many, unpack
+from laila.pools.record_format import pack, packed_size, unpack
 from laila.system import buffers, forks
 from laila.system.clock import SYSTEM
 from laila.system.concurrency import wait_until
@@ -70,7 +66,6 @@ from laila.system.servers.server_address import (
     UnsuitableServerError,
     client_library,
 )
-from laila.system.servers.server_clock import ServerClock
 from laila.system.subscriptions import ANY_KEY, FEED_TURN, Feed, Notifications
 
 CHUNK = 2 << 20  # libpq copies a row several times, and each connection keeps buffers of that size
@@ -146,25 +141,22 @@ class PostgresPool(Pool):
         self.server = self.backend.server
 
 
-class PostgresBackend(Backend, Served, Shared, Tagged, TagListing):
+class PostgresBackend(ServerBackend, Tagged, TagListing):
     def __init__(self, options: ServerOptions) -> None:
-        self.name = options.name
-        self.timeout = options.timeout
+        timeout = options.timeout
         self._sessions = PostgresSessions(
-            options.url, timeout=self.timeout, silence=self.timeout, prepare=partial(_configure, self.timeout)
+            options.url, timeout=timeout, silence=timeout, prepare=partial(_configure, timeout)
         )
+        super().__init__(options, self._sessions.server)
         self._preparing = threading.Lock()
         self._prepared = False
         self._listening_lock = int.from_bytes(_id(f"laila/pool/{self.name}".encode())[:7])
         self._channel = sql.channel(self._listening_lock)
         forks.connected.add(self)
-        self.server = self._sessions.server
-        self._namespace = ServerNamespace(self.server, self.name)
         address = PostgresAddress.parse(options.url)
         self.where = options.pool_at(address.database)
         login = "the password in PGPASSWORD" if self.server.secret else ""
         self.argument = StoreArgument(options.pool_at(address.without_password), login)
-        self.clock = ServerClock.of(self._server_time)
 
     def write(self, records: Mapping[str, Encoded], *, replace: bool = True) -> None:
         batch = encode_records(self, records)
@@ -296,9 +288,6 @@ class PostgresBackend(Backend, Served, Shared, Tagged, TagListing):
             for key in encoded
         ]
 
-    def peek(self, keys: Sequence[str]) -> list[Peek | None]:
-        return peek_many(self._beginnings, encode_keys(self, keys))
-
     def _beginnings(self, keys: list[bytes], size: int) -> list[bytes | None]:
         rows = self._rows(keys, "substring(content FROM 1 FOR $3::integer)", size)
         return [bytes(rows[id_][0]) if (id_ := _id(key)) in rows else None for key in keys]
@@ -330,7 +319,7 @@ class PostgresBackend(Backend, Served, Shared, Tagged, TagListing):
     def _record(self, key: bytes, row: tuple[Any, ...]) -> Encoded | None:
         size, content = row
         if size == len(content):
-            return unpack(content, key, self._namespace.describe_entry(key))
+            return unpack(content, key, self._describe_entry(key))
 
         def read(session: PostgresSession) -> Encoded | None:
             begin = "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY"
@@ -352,7 +341,7 @@ class PostgresBackend(Backend, Served, Shared, Tagged, TagListing):
         if not rows:
             return None
         size, content, total = rows[0]
-        damaged = Corrupt(f"{self._namespace.describe_entry(key)} is damaged: some of its chunks are missing")
+        damaged = Corrupt(f"{self._describe_entry(key)} is damaged: some of its chunks are missing")
         if len(content) + total != size:  # before memory is allocated for it
             raise damaged
         whole = buffers.allocate(size)
@@ -366,7 +355,7 @@ class PostgresBackend(Backend, Served, Shared, Tagged, TagListing):
             whole[at : at + len(rows[0][0])] = rows[0][0]
             at += len(rows[0][0])
             number += 1
-        return unpack(whole, key, self._namespace.describe_entry(key))
+        return unpack(whole, key, self._describe_entry(key))
 
     # -- waiting for writes ------------------------------------------------------------------------------
 
@@ -561,11 +550,9 @@ class PostgresBackend(Backend, Served, Shared, Tagged, TagListing):
         try:
             return self._sessions.use(operation)
         except UnsuitableServerError as error:
-            failure = self._namespace.error(doing, error, error.reason, error.advice)
+            failure = self._error(doing, error, error.reason, error.advice)
         except Failed as failed:
-            failure = self._namespace.error(
-                doing, failed.error, _reason(failed), failed.advice, unknown=failed.unknown
-            )
+            failure = self._error(doing, failed.error, _reason(failed), failed.advice, unknown=failed.unknown)
         raise failure
 
     def close(self) -> None:

@@ -25,11 +25,7 @@ from typing import Any, ClassVar
 from laila.codec import Buffer, Encoded
 from laila.errors import Busy, LimitExceeded, StorageError
 from laila.pools.backend import (
-    Backend,
-    Peek,
     PoolIdentity,
-    Served,
-    Shared,
     Usage,
     after_change,
     decode_keys,
@@ -37,14 +33,13 @@ from laila.pools.backend import (
     encode_records,
     require_open,
 )
-from laila.pools.backends.server import ServerNamespace, ServerOptions, system_reason
+from laila.pools.backends.server import ServerBackend, ServerOptions, system_reason
 from laila.pools.base import Pool, PoolCapabilities
-from laila.pools.record_format import PREFIX_BYTES, pack, peek_many, unpack
+from laila.pools.record_format import PREFIX_BYTES, pack, unpack
 from laila.system import buffers
 from laila.system.display.store_argument import StoreArgument
 from laila.system.servers.redis_client import Command, RedisClient, RedisReply
 from laila.system.servers.server_address import UnsuitableServerError, client_library, without_password
-from laila.system.servers.server_clock import ServerClock
 from laila.system.subscriptions import FEED_TURN, Feed, Notifications
 
 MAX_VALUE = 512 << 20
@@ -148,22 +143,18 @@ class RedisPool(Pool):
         self.server = self.backend.server
 
 
-class RedisBackend(Backend, Served, Shared):
+class RedisBackend(ServerBackend):
     durability = "depends on the server"
 
     def __init__(self, options: ServerOptions) -> None:
-        self.name = options.name
-        self.timeout = options.timeout
+        self._client = RedisClient(options.url, options.timeout)
+        super().__init__(options, self._client.server)
         self._hash = f"laila/pool/{self.name}"
-        self._client = RedisClient(options.url, self.timeout)
         self._eviction_checked = False
         """Whether the last reply showed a server that does not evict the hash."""
-        self.server = self._client.server
-        self._namespace = ServerNamespace(self.server, self.name)
         self.where = options.pool_at(self._client.database_address)
         login = "the password in REDISCLI_AUTH" if self.server.secret else ""
         self.argument = StoreArgument(options.pool_at(without_password(options.url)), login)
-        self.clock = ServerClock.of(self._server_time)
 
     def write(self, records: Mapping[str, Encoded], *, replace: bool = True) -> None:
         batch = encode_records(self, records)
@@ -256,7 +247,7 @@ class RedisBackend(Backend, Served, Shared):
         read_group = self._values_in_slices if buffers.spills(MAX_VALUE) else self._values
         values = (value for group in _groups(encoded) for value in read_group(group))
         return [
-            None if value is None else unpack(value, key, self._namespace.describe_entry(key))
+            None if value is None else unpack(value, key, self._describe_entry(key))
             for key, value in zip(encoded, values, strict=True)
         ]
 
@@ -299,15 +290,12 @@ class RedisBackend(Backend, Served, Shared):
                 del piece
             else:
                 return whole
-        raise Busy(f"others keep replacing {self._namespace.describe_entry(key)}; try again")
+        raise Busy(f"others keep replacing {self._describe_entry(key)}; try again")
 
     def _slice(self, key: bytes, at: int, size: int) -> list[Any]:
         """Return a value's size, its beginning with its checksum, and a part of it."""
         command = ("EVAL", _SLICE, 1, self._hash, key, PREFIX_BYTES, at, size)
         return list(self._execute("read", command).results[0])
-
-    def peek(self, keys: Sequence[str]) -> list[Peek | None]:
-        return peek_many(self._beginnings, encode_keys(self, keys))
 
     def _beginnings(self, keys: list[bytes], size: int) -> list[bytes | None]:
         # One script for each key, because the server serves nobody else during a script.
@@ -371,7 +359,7 @@ class RedisBackend(Backend, Served, Shared):
                 f"with maxmemory-policy {reply.eviction} it drops the whole pool when its memory is full"
             )
             advice = "set maxmemory-policy to noeviction, or keep the pool in another server"
-            raise self._namespace.error(doing, problem, "ENOTSUP", advice, unknown=unknown)
+            raise self._error(doing, problem, "ENOTSUP", advice, unknown=unknown)
 
     def _execute(self, doing: str, *commands: Command, repeatable: bool = True) -> RedisReply:
         """Run the commands and translate their errors. Pass `repeatable=False` for every change."""
@@ -382,21 +370,21 @@ class RedisBackend(Backend, Served, Shared):
             reply = self._client.execute(*commands, repeatable=repeatable)
         except UnsuitableServerError as error:
             unknown = error.executed and not repeatable
-            failure = self._namespace.error(doing, error, error.reason, error.advice, unknown=unknown)
+            failure = self._error(doing, error, error.reason, error.advice, unknown=unknown)
         except redis.AuthenticationError as error:
-            failure = self._namespace.error(doing, error, "EACCES")
+            failure = self._error(doing, error, "EACCES")
         except redis.TimeoutError as error:
-            failure = self._namespace.error(
+            failure = self._error(
                 doing, error, "ETIMEDOUT", "check that it is running", unknown=not repeatable
             )
         except (redis.ResponseError, redis.BusyLoadingError) as error:
             code = str(error).partition(" ")[0]
             reason = _REASONS.get(code) or _REASONS.get(type(error).__name__) or code or "EIO"
-            failure = self._namespace.error(doing, error, reason, "see its log")
+            failure = self._error(doing, error, reason, "see its log")
         except redis.RedisError as error:
             reason = system_reason(error)
             was_sent = reason != "ECONNREFUSED"
-            failure = self._namespace.error(doing, error, reason, unknown=was_sent and not repeatable)
+            failure = self._error(doing, error, reason, unknown=was_sent and not repeatable)
         else:
             self._eviction_checked = not _evicts_hash(reply)
             return reply

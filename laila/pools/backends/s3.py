@@ -40,12 +40,8 @@ from laila.codec import Encoded
 from laila.errors import BadConfig, Corrupt, StorageError
 from laila.pools.backend import (
     MAX_KEY_BYTES,
-    Backend,
     DatedListing,
-    Peek,
     PoolIdentity,
-    Served,
-    Shared,
     Tagged,
     TagListing,
     Usage,
@@ -59,7 +55,7 @@ from laila.pools.backend import (
 from laila.pools.backends import s3_races
 from laila.pools.backends.s3_client import TEMPORARY_REFUSALS, new_client, retry_delay
 from laila.pools.backends.s3_listing import MAX_PARALLEL, Listed, ListingCheck, listing
-from laila.pools.backends.server import ServerNamespace, ServerOptions, system_reason
+from laila.pools.backends.server import ServerBackend, ServerOptions, system_reason
 from laila.pools.base import Pool, PoolCapabilities
 from laila.pools.expiry import recent_time
 from laila.pools.record_format import (
@@ -69,14 +65,12 @@ from laila.pools.record_format import (
     file_name,
     key_in,
     pack,
-    peek_many,
     unpack,
 )
 from laila.system import buffers, forks
 from laila.system.concurrency import in_parallel
 from laila.system.display.store_argument import StoreArgument
 from laila.system.servers.server_address import ServerAddress, client_library, with_options
-from laila.system.servers.server_clock import ServerClock
 
 PART = 64 << 20
 """Bytes of a part; objects up to this size are uploaded in one request."""
@@ -225,19 +219,18 @@ class S3Pool(Pool):
         self.bucket = self.backend.bucket
 
 
-class S3Backend(Backend, DatedListing, Served, Shared, Tagged, TagListing):
+class S3Backend(ServerBackend, DatedListing, Tagged, TagListing):
     durability = "depends on the server"
     peeks_cheaply = True
     writes_in_order = False
 
     def __init__(self, options: ServerOptions) -> None:
-        self.name = options.name
-        self.timeout = options.timeout
         self._options = options.extra
         self._login, self.bucket, path = parse_address(options.url)
         prefix = path.rstrip("/")
         if len(prefix.encode()) > 128:
             raise BadConfig("the prefix in an S3 address may have at most 128 bytes; shorten it")
+        super().__init__(options, server_of(self._options, self._login, self.bucket), _TIME_RESOLUTION)
         self._prefix = f"{prefix}/{self.name}/".lstrip("/")
         self._client_lock = threading.Lock()
         self._clients: dict[bool, Any] = {}
@@ -250,15 +243,12 @@ class S3Backend(Backend, DatedListing, Served, Shared, Tagged, TagListing):
         self._listings = ListingCheck(self.bucket)
         self._written_at = -math.inf
         """When the last write succeeded, unless one has failed since."""
-        self.server = server_of(self._options, self._login, self.bucket)
         forks.connected.add(self)
-        self._namespace = ServerNamespace(self.server, self.name)
         bucket = f"s3://{self.bucket}/{quote(prefix)}".rstrip("/")
         place = _place_options(self._options)
         self.where = options.pool_at(with_options(bucket, place))
         login = "the key in AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY" if self._login else ""
         self.argument = StoreArgument(options.pool_at(with_options(bucket, self._options | place)), login)
-        self.clock = ServerClock.of(self._server_time, resolution=_TIME_RESOLUTION)
 
     def write(self, records: Mapping[str, Encoded], *, replace: bool = True) -> None:
         batch = encode_records(self, records)
@@ -370,7 +360,7 @@ class S3Backend(Backend, DatedListing, Served, Shared, Tagged, TagListing):
                 if errors := answer.get("Errors"):  # they come with status 200
                     code = errors[0].get("Code", "EIO")
                     problem = f"{len(errors)} objects were not deleted, such as {errors[0].get('Key')}"
-                    raise self._namespace.error("delete", problem, _REASONS.get(code, code), _ACCESS_ADVICE)
+                    raise self._error("delete", problem, _REASONS.get(code, code), _ACCESS_ADVICE)
 
     def keys(self) -> list[str]:
         return list(buffers.foreseen(self.keys_named(""), len))
@@ -449,9 +439,6 @@ class S3Backend(Backend, DatedListing, Served, Shared, Tagged, TagListing):
             if key := decode_file_name(listed["Key"].removeprefix(self._prefix), MAX_NAME):
                 yield key, listed["Size"], listed["LastModified"].timestamp() + _TIME_RESOLUTION
 
-    def peek(self, keys: Sequence[str]) -> list[Peek | None]:
-        return peek_many(self._beginnings, encode_keys(self, keys))
-
     def _beginnings(self, keys: list[bytes], size: int) -> list[bytes | None]:
         prefixes = self._each(lambda key: self._read_prefix(self._name(key), size), keys)
         return [prefix[1] if prefix and _is_record(prefix[0]) else None for prefix in prefixes]
@@ -481,10 +468,8 @@ class S3Backend(Backend, DatedListing, Served, Shared, Tagged, TagListing):
                         if not again:
                             raise
                 if at == len(whole):
-                    return unpack(whole, key, self._namespace.describe_entry(key)), _tag(response)
-            raise Corrupt(
-                f"{self._namespace.describe_entry(key)} ended after {at} of {len(whole)} bytes; try again"
-            )
+                    return unpack(whole, key, self._describe_entry(key)), _tag(response)
+            raise Corrupt(f"{self._describe_entry(key)} ended after {at} of {len(whole)} bytes; try again")
         return None
 
     def fingerprint(self, key: str) -> object:
@@ -750,7 +735,7 @@ class S3Backend(Backend, DatedListing, Served, Shared, Tagged, TagListing):
         if date is None:
             problem = "its answer has no Date header"
             advice = "store entries with a ttl in another server"
-            raise self._namespace.error("read the time for", problem, "EPROTO", advice)
+            raise self._error("read the time for", problem, "EPROTO", advice)
         return mktime_tz(date)
 
     def _each(self, operation: Callable[[_Item], _Result], items: Sequence[_Item]) -> list[_Result]:
@@ -797,7 +782,7 @@ class S3Backend(Backend, DatedListing, Served, Shared, Tagged, TagListing):
         try:
             client = new_client(self._options, self._login, self.timeout, tries)
         except (BotoCoreError, ValueError) as error:
-            raise self._namespace.error("use", error, "EINVAL", f"write {EXAMPLE}") from None
+            raise self._error("use", error, "EINVAL", f"write {EXAMPLE}") from None
         s3_races.allow_races(client)
         return client
 
@@ -825,17 +810,17 @@ class S3Backend(Backend, DatedListing, Served, Shared, Tagged, TagListing):
             advice = _ACCESS_ADVICE
             status = error.response.get("ResponseMetadata", {}).get("HTTPStatusCode", 500)
             refused = status < 500 or code in TEMPORARY_REFUSALS
-            failure = self._namespace.error(doing, error, reason, advice, unknown=once and not refused)
+            failure = self._error(doing, error, reason, advice, unknown=once and not refused)
         except NoCredentialsError as error:
             advice = "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or name a profile in the address"
-            failure = self._namespace.error(doing, error, "EACCES", advice)
+            failure = self._error(doing, error, "EACCES", advice)
         except (BotoCoreError, HTTPClientError, OSError) as error:
             if isinstance(error, StorageError):
                 raise
             timed_out = "timed out" in str(error).lower() or "Timeout" in type(error).__name__
             reason = "ETIMEDOUT" if timed_out else system_reason(error)
             was_sent = not isinstance(error, ConnectTimeoutError | EndpointConnectionError)
-            failure = self._namespace.error(
+            failure = self._error(
                 doing, error, reason, "check that it is running and reachable", unknown=once and was_sent
             )
         else:

@@ -6,13 +6,17 @@ Connections are opened on demand, so a node starts even while its server is down
 from __future__ import annotations
 
 import errno
+from abc import abstractmethod
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
 from laila.errors import BadConfig, StorageError
-from laila.pools.backend import MAYBE_CHANGED
+from laila.pools.backend import MAYBE_CHANGED, Backend, Peek, Served, Shared, encode_keys
 from laila.pools.base import NAME
+from laila.pools.record_format import peek_many
 from laila.system.servers.server_address import LOGIN_ADVICE, ServerAddress, split, with_options
+from laila.system.servers.server_clock import ServerClock
 
 DEFAULT_POOL = "laila"
 DEFAULT_TIMEOUT = 10.0
@@ -54,17 +58,28 @@ class ServerOptions:
         return address if self.name == DEFAULT_POOL else with_options(address, {"pool": self.name})
 
 
-@dataclass(frozen=True, slots=True)
-class ServerNamespace:
-    """One pool's part of a server, as messages refer to it."""
+class ServerBackend(Backend, Served, Shared):
+    """One pool's part of a server. The server's clock tells the time to `resolution` seconds."""
 
-    server: ServerAddress
-    name: str
+    def __init__(self, options: ServerOptions, server: ServerAddress, resolution: float = 0.0) -> None:
+        self.name = options.name
+        self.timeout = options.timeout
+        self.server = server
+        self.clock = ServerClock.of(self._server_time, resolution)
 
-    def describe_entry(self, key: bytes) -> str:
+    def peek(self, keys: Sequence[str]) -> list[Peek | None]:
+        return peek_many(self._beginnings, encode_keys(self, keys))
+
+    @abstractmethod
+    def _beginnings(self, keys: list[bytes], size: int) -> list[bytes | None]: ...
+
+    @abstractmethod
+    def _server_time(self) -> float: ...
+
+    def _describe_entry(self, key: bytes) -> str:
         return f"entry {key[:80].decode(errors='replace')!r} of pool {self.name!r} in {self.server}"
 
-    def error(
+    def _error(
         self,
         doing: str,
         error: BaseException | str,
