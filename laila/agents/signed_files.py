@@ -40,7 +40,7 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
-from laila.agents.signatures import Signatures, SignedFile
+from laila.agents.signatures import Signatures
 from laila.artifacts import Signer, TrustSet
 from laila.artifacts.input_buffer import regular_file_size
 from laila.errors import ArtifactError, ArtifactNotFound, LockLost, UntrustedSigner
@@ -124,24 +124,6 @@ class AgentFiles(StoreDirectory):
         return self.agents / f"{check_name('agent', agent_id)}{BEAT_SUFFIX}"
 
     # -- reading -----------------------------------------------------------------------------------------
-
-    def read(
-        self, path: Path, *, max_size: int = MAX_FILE, expected: bool = False, untrusted_ok: bool = False
-    ) -> SignedFile | None:
-        """Read and verify the file at `path`, or return None if there is none.
-
-        Args:
-            path: The file.
-            max_size: A file with more bytes than this raises ArtifactCorrupt.
-            expected: The file was seen before, so retry if it is missing.
-            untrusted_ok: Accept an untrusted signer, for listings. `trust_reason` is then empty.
-
-        Raises:
-            ArtifactError: The file is damaged, unsigned or untrusted.
-            StorageError: It cannot be read.
-        """
-        data = self.read_bytes(str(path), max_size=max_size, expected=expected)
-        return None if data is None else self.signatures.verify(data, str(path), untrusted_ok=untrusted_ok)
 
     def read_bytes(self, path: str, *, max_size: int = MAX_FILE, expected: bool = False) -> bytes | None:
         """Return the bytes of the file at `path` without verifying them, or None if there is none."""

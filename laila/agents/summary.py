@@ -106,9 +106,11 @@ class AgentSummary:
 
         Raises UntrustedSigner, Unsigned, ArtifactCorrupt, NotAnArtifact, StorageError.
         """
-        signed = self._files.read(self._files.summary, max_size=MAX_SUMMARY, untrusted_ok=untrusted_ok)
-        if signed is None:
+        path = str(self._files.summary)
+        data = self._files.read_bytes(path, max_size=MAX_SUMMARY)
+        if data is None:
             return Contents()
+        signed = self._files.signatures.verify(data, path, untrusted_ok=untrusted_ok)
         if self._last.signed != signed:
             self._last = Contents.of(signed)
         return self._last
