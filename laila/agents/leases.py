@@ -154,6 +154,18 @@ class Holdings:
     """The lease and the tasks that one agent holds in this process. Thread-safe."""
 
     def __init__(self, storage: AgentStorage, expiry: float) -> None:
+        self.keeper = Keeper(expiry, MAX_EXPIRIES * expiry)
+        self._changing_mutex = unlocked_in_child(threading.RLock())
+        self._stored = storage.leases
+        self._clock = storage.clock
+        self._is_remote = storage.is_remote
+        self._mutex = unlocked_in_child(threading.RLock())
+        self._renewals = 0
+        self.leave_to_parent()
+        connected.add(self)
+
+    def leave_to_parent(self) -> None:
+        """Start without a lease and without tasks, as a forked child must."""
         self.tasks: set[str] = set()
         """The tasks that were claimed, and neither finished nor released. They may have been taken over."""
         self.leases: set[str] = set()
@@ -162,24 +174,8 @@ class Holdings:
         """The tasks that must still be released, each with the claim or the failure that could not be written."""
         self.horizons: dict[object, int] = {}
         """For each running worker loop, the time from which on clean-up must spare finished tasks."""
-        self.keeper = Keeper(expiry, MAX_EXPIRIES * expiry)
         self._changing: list[str] = []
-        self._changing_mutex = unlocked_in_child(threading.RLock())
-        self._stored = storage.leases
-        self._clock = storage.clock
-        self._is_remote = storage.is_remote
-        self._mutex = unlocked_in_child(threading.RLock())
         self._claim: Claim | None = None
-        self._renewals = 0
-        connected.add(self)
-
-    def leave_to_parent(self) -> None:
-        self.tasks = set()
-        self.leases = set()
-        self._claim = None
-        self.abandoned = {}
-        self.horizons = {}
-        self._changing = []
 
     @contextlib.contextmanager
     def changing(self, task_id: str) -> Iterator[bool]:
