@@ -94,15 +94,13 @@ class AgentRegistry:
         self._written = 0
         """The sequence number of the last registration that this agent wrote."""
 
-    def find(
-        self, agent_id: str, *, expected: bool = False, untrusted_ok: bool = False
-    ) -> SignedRegistration | None:
+    def find(self, agent_id: str, *, expected: bool = False) -> SignedRegistration | None:
         """The registration of an agent; None when there is none.
 
         Raises UntrustedSigner, Unsigned, ArtifactCorrupt, RolledBack (a newer one was seen before),
         StorageError.
         """
-        ((_, found),) = self._find_many([agent_id], expected=expected, untrusted_ok=untrusted_ok)
+        ((_, found),) = self._find_many([agent_id], expected=expected)
         if isinstance(found, ArtifactError | BadName):
             raise found
         return found

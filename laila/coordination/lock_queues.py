@@ -106,10 +106,9 @@ class _QueueStorage(Rows, Protocol):
 
 
 class _Submission:
-    def __init__(self, queues: LockQueues, count: int, reply: Reply) -> None:
+    def __init__(self, count: int, reply: Reply) -> None:
         self.ended = False
         self.on_end: list[Callable[[], object]] = []
-        self._queues = queues
         self._reply = reply
         self._answers: dict[int, LockRequest | None] = {}
         self._count = count
@@ -262,7 +261,7 @@ class LockQueues:
 
     def submit(self, calls: Sequence[LockCall], reply: Reply) -> Submission:
         """Make one or more calls, without blocking. `reply` gets all answers, or the first error. Raises Busy."""
-        submission = _Submission(self, len(calls), reply)
+        submission = _Submission(len(calls), reply)
         with self._changed:
             if self._pending >= _MAX_PENDING:
                 raise Busy(f"too many calls are waiting for the locks in {self._table.location}; try again")
