@@ -698,7 +698,7 @@ class DistributedAgent(AgentDirectory):
             self._clock.settle(self.expiry)
         # Ages are measured from before the horizons are read, so a worker that starts later loses nothing.
         now = Moment(self._clock.now(), self._clock.wall())
-        task_ids = self._tasks.task_ids()
+        task_ids = self._storage.logs.task_ids()
         if status == Status.FINISHED and (horizon := self._leases.horizon(self._expiries_of)) is not None:
             min_age = max(min_age, (now.at - horizon) / 1000, _MIN_EXPIRY)
         return [task_id for task_id in task_ids if self._tasks.remove(task_id, Status(status), min_age, now)]

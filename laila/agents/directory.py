@@ -187,7 +187,7 @@ class AgentDirectory(Closable):
     def results(self) -> list[dict[str, Any]]:
         """Return every result of every task, as `get_results` does but without the `result` key."""
         self._require_open()
-        tasks = self._tasks.task_ids()
+        tasks = self._storage.logs.task_ids()
         described = self._describe(result for task_id in tasks for result in self._tasks.results(task_id))
         return [{name: value for name, value in result.items() if name != "result"} for result in described]
 

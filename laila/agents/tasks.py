@@ -209,9 +209,6 @@ class Tasks:
 
     # -- reading -----------------------------------------------------------------------------------------
 
-    def task_ids(self) -> list[str]:
-        return self._logs.task_ids()
-
     def result(self, task_id: str) -> StoredResult | None:
         """The first trusted result; None when there is no result at all. Otherwise raises the first one's error."""
         errors = []

@@ -171,7 +171,21 @@ class _Restore:
                     yield backup_name(self._application, name)
 
     def certify_writers(self) -> None:
-        _certify_writers(self._site, self._backup.summary.writers, self._trust)
+        """Make the backup's signers trusted under the current secret, as a rotation does."""
+        secret = self._site.keys.secret
+        current = self._trust if secret is None else TrustSet(secret=Keyring(secret.secrets[:1]))
+        keys = {
+            bytes.fromhex(key)
+            for key, certificate in self._backup.summary.writers
+            if current.trusts(bytes.fromhex(key), bytes.fromhex(certificate) or None) is None
+        }
+        if secret is not None:
+            self._site.certify(keys, secret.secrets)
+        elif keys:
+            options = " ".join(f"--trust {key.hex()}" for key in sorted(keys))
+            raise UntrustedSigner(
+                f"nothing was restored: others have signed parts of this backup; pass --secret-file, or {options}"
+            )
 
     def write_artifacts(self) -> None:
         for name in self._unusable:
@@ -256,21 +270,3 @@ def _lacking(saved: TaskRecords, stored: TaskRecords) -> list[IntactRecord]:
     if files == [record.data for record in saved.records[: len(files)]]:
         return saved.records[len(files) :]
     return [record for record in saved.results if record.data not in files]
-
-
-def _certify_writers(site: Site, writers: list[list[str]], trust: TrustSet) -> None:
-    """Make the backup's signers trusted under the current secret, as a rotation does."""
-    secret = site.keys.secret
-    current = trust if secret is None else TrustSet(secret=Keyring(secret.secrets[:1]))
-    keys = {
-        bytes.fromhex(key)
-        for key, certificate in writers
-        if current.trusts(bytes.fromhex(key), bytes.fromhex(certificate) or None) is None
-    }
-    if secret is not None:
-        site.certify(keys, secret.secrets)
-    elif keys:
-        options = " ".join(f"--trust {key.hex()}" for key in sorted(keys))
-        raise UntrustedSigner(
-            f"nothing was restored: others have signed parts of this backup; pass --secret-file, or {options}"
-        )

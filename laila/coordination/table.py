@@ -292,9 +292,6 @@ class DirectTable(Table):
 
     @cached_property
     def _lock_queues(self) -> LockQueues:
-        return self._new_lock_queues()
-
-    def _new_lock_queues(self) -> LockQueues:
         return LockQueues(self, self.local_clock)
 
     def has_changed(self, key: str, version: str | None) -> bool:

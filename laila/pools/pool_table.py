@@ -6,7 +6,7 @@ import hashlib
 import os
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from functools import partial
+from functools import cached_property, partial
 from itertools import islice
 from typing import NamedTuple
 
@@ -78,7 +78,8 @@ class PoolTable(DirectTable):
     def local_clock(self) -> Clock:
         return self._backend.clock
 
-    def _new_lock_queues(self) -> LockQueues:
+    @cached_property
+    def _lock_queues(self) -> LockQueues:
         backend = self._backend
         is_polled = isinstance(backend, DatedListing)
         return LockQueues(self, self.local_clock, is_direct=isinstance(backend, Served), is_polled=is_polled)
