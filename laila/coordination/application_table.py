@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from laila.codec import Buffer
 from laila.coordination.lock_queue import LockCall, Reply, Submission
-from laila.coordination.table import APPLICATION_SEPARATOR, StoredRow, Table, TableInfo
+from laila.coordination.table import APPLICATION_SEPARATOR, ListedRow, StoredRow, Table, TableInfo
 from laila.system.name_rules import is_application_name
 from laila.system.servers.server_address import with_application
 
@@ -103,6 +103,9 @@ class ApplicationTable(Table):
 
     def names(self, space: str, limit: int | None = None) -> list[str]:
         return self._table.names(self._key(space), limit)
+
+    def listing(self, space: str) -> list[ListedRow]:
+        return self._table.listing(self._key(space))
 
     def applications(self, space: str) -> list[str]:
         return []  # they do not nest

@@ -9,7 +9,7 @@ or a server. No lock service can stop a holder that is paused between its last c
 against that, the storage must compare `hold.token`, which increases with every exclusive hold, and reject a lower one.
 
 `volumecheck/` is the check of a volume, and `exclusive_run/` runs a program under a lock. The package may import
-`tables` and the packages below it. Start reading at `base.py`, and then at `flock.py`.
+`connection` and the packages below it. Start reading at `base.py`, and then at `flock.py`.
 """
 
 from __future__ import annotations

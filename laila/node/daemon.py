@@ -270,7 +270,7 @@ class Daemon:
 
 
 def run(config: NodeConfig, stop: threading.Event) -> None:
-    """Run a node until `asked` is set.
+    """Run a node until `stop` is set.
 
     Raises BadConfig if the node cannot run, and StorageError if a replica's last checkpoint fails.
     """

@@ -1,6 +1,6 @@
 """What a running node says that it has: its volumes, replicas and pools.
 
-A client program on the node takes the inventory (`clients/own_node.py`), so it is the same for every driver, and does
+A client program on the node takes the inventory (`clients/survey.py`), so it is the same for every driver, and does
 not depend on whether the node was configured by variables, flags or a file.
 """
 

@@ -195,9 +195,7 @@ class RollbackGuard:
 
     def _directory_of(self, name: str) -> Path:
         if IS_MACOS:  # its disks ignore case, while the store's volume may not; no name has a `|`
-            name = "".join(
-                other_mark if other_mark == other_mark.casefold() else f"|{other_mark}" for other_mark in name
-            )
+            name = "".join(letter if letter == letter.casefold() else f"|{letter}" for letter in name)
         return self.directory / name
 
     def _file(self, name: str, mark: HighWaterMark) -> Path:

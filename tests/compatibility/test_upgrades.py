@@ -17,7 +17,7 @@ from laila.version import LEVEL, full_version
 from tests.compatibility import next_release
 from tests.compatibility.next_release import NEXT_VERSION
 from tests.compatibility.upgrade_drill import run_drill
-from tests.node.replicated_nodes import address_of, configure, leader_first, replica_of, run, start
+from tests.node.replicated_nodes import address_of, configure, leader_first, lose_disk, replica_of, run, start
 from tests.support.running_nodes import LAILA, Nodes, Running, laila
 from tests.support.waiting import wait_until
 
@@ -172,6 +172,22 @@ def test_an_upgrade_is_finished_only_when_all_members_have_it(nodes: Nodes) -> N
     assert processes.start_current(last).wait() != 0
     assert "upgrade laila" in last.log_text()
     assert {path: path.read_bytes() for path in (last.state / "replica").rglob("*") if path.is_file()} == data
+
+
+def test_a_blank_node_of_the_previous_release_is_neither_rebuilt_nor_recovered(nodes: Nodes) -> None:
+    processes = Processes(nodes)
+    _, lost, old = processes.cluster
+    processes.upgrade()
+    processes.wait_until_ok()
+    processes.finish()
+    lose_disk(old)
+    processes.start_current(old)
+    too_old = f"it runs laila {full_version()}, which lacks the store's compatibility level {LEVEL + 1}"
+    wait_until(lambda: too_old in json.dumps(processes.status()), "the status to name the old release")
+
+    lose_disk(lost)
+    wait_until(lambda: not replica_of(processes.cluster[0])["quorum"], "the quorum to be lost")
+    assert too_old in processes.replicas("recover", "--lost", f"laila://{lost.address}/store", code=1)
 
 
 def test_an_old_application_reads_much_and_makes_a_backup_after_the_finish(

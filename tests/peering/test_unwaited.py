@@ -67,7 +67,7 @@ class Slow(MemoryPool):
 @pytest.mark.real
 def test_a_program_waits_at_its_end_as_long_as_answers_come() -> None:
     script = LEAVES.replace(
-        "policy =", "import laila.peering.communication as c; c._DRAIN_TIMEOUT = 2.0; policy ="
+        "policy =", "import laila.peering.communication as c; c.DRAIN_TIMEOUT = 2.0; policy ="
     )
     with node("hub") as (hub, port):
         slow = hub.memory.extend(Slow(), "store", replace=True)

@@ -289,6 +289,8 @@ def _status_lines(report: SecretReport) -> Iterator[str]:
 GROUP = group(
     "secret",
     "Generate or rotate the secret that all nodes of a cluster share, and derive credentials from it.",
-    None,
+    "examples:\n  laila secret new > secret && chmod 600 secret\n"
+    "  laila secret credential write --secret-file secret > credential\n"
+    "  laila secret rotate --kubernetes laila --namespace laila",
     [new, credential, rotate, status, renew],
 )

@@ -561,7 +561,7 @@ def _replace_continuously(group: Participants, version: int, seconds: float) -> 
     """Let all other nodes read while one replaces the file without pause."""
     group.progress(f"rename: a file is replaced without pause and read for {seconds:.1f} s")
     writer, *readers = group.members
-    total = Counter(replaced=0, answers=0, torn=0, back=0, gone=0, versions=0)
+    total = Counter(replaced=0, reads=0, torn=0, back=0, gone=0, versions=0)
     longest = 0.0
     for length in _race_durations(seconds, lambda: total["versions"] >= MIN_VERSIONS):
         steps: list[Request] = [(writer, "publish", {"file": VERSIONED, "version": version + 1})]

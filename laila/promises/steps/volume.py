@@ -129,7 +129,7 @@ class _Artifact:
         return str(self.session.must(program, "create", store=self.store, name=self.name, seed=seed)["print"])
 
     def refused(self, is_expected: Callable[[OperationResult], bool]) -> tuple[str, list[str]]:
-        """Try to create with every reader. Returns the errors, and the outcomes that `right` rejects."""
+        """Try to create with every reader. Returns the errors, and the outcomes that `is_expected` rejects."""
         errors = set()
         wrong = []
         for program in self.readers():

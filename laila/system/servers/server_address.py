@@ -186,7 +186,7 @@ class ServerAddress:
         return self.hide(one_line(error)).rstrip(".")
 
     def caused(self, translated: Raised, error: BaseException) -> Raised:
-        """Return `found`, with the client library's error as its cause unless that would reveal a secret."""
+        """Return `translated`, with the client library's error as its cause unless that would reveal a secret."""
         shown = "".join(traceback.format_exception(error))
         translated.__cause__ = error if self.hide(shown) == shown else None
         translated.__suppress_context__ = True

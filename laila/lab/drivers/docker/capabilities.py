@@ -59,7 +59,7 @@ def container_capabilities(
         Agents: agents,
         Packets: ContainerPackets(nodes, agents),
         Relays: ContainerRelays(nodes),
-        AddressChanges: ContainerAddressChanges(nodes, agents.launcher),
+        AddressChanges: ContainerAddressChanges(nodes, agents),
         Mounts: ContainerMounts(agents),
         Disks: ContainerDisks(nodes, storage),
         StateDisks: state_disks,
@@ -254,14 +254,16 @@ class ContainerAddressChanges(AddressChanges):
     An engine gives a container the lowest free address, and takes a chosen one only in a configured subnet.
     """
 
-    def __init__(self, nodes: NodeContainers, launcher: AgentLauncher) -> None:
+    def __init__(self, nodes: NodeContainers, agents: ContainerAgents) -> None:
         self._nodes = nodes
-        self._launcher = launcher
+        self._agents = agents
 
     def why_unusable(self) -> str:
         if self._nodes.driver.borrowed:
             return "the lab does not move containers that it has not created"
-        return self._launcher.no_image_reason and f"the lab {self._launcher.no_image_reason}"
+        if reason := self._agents.launcher.no_image_reason:
+            return f"the lab {reason}"
+        return ""
 
     def obstacle(self, name: str) -> str:
         networks = self._networks(name)
