@@ -15,7 +15,8 @@ from laila.errors import LabError
 from laila.finder.races.shadows.base import MAX_ROWS, QueryError
 from laila.finder.races.shadows.shadow import DIALECTS, Shadow, new_name
 from tests.finder.databases.applications import KINDS
-from tests.locks.servers import started
+from tests.locks.servers import PASSWORD, started
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.xdist_group("shadows")]
 COMMON = r"""
@@ -184,3 +185,28 @@ def test_a_shadow(server, tmp_path):
         in_test(["SELECT * FROM notes"])
         query(connect("shop"), ["INSERT INTO notes VALUES ()"])
         assert in_test(["SELECT count(*) FROM notes"]) == [[("2",)]], "it has not used up the isolation level"
+
+
+def test_a_shadow_is_dropped_beside_a_session_and_an_autovacuum_worker():
+    name = new_name()
+    with ExitStack() as stack:
+        process = stack.enter_context(closing(started(KINDS["postgres"][0])))
+
+        def session(**options):
+            connection = psycopg.connect(process.url, autocommit=True, **options)
+            return functools.partial(query, stack.enter_context(closing(connection)))
+
+        as_administrator = session()
+        as_administrator(
+            [f"CREATE ROLE app LOGIN PASSWORD '{PASSWORD}'", f"CREATE DATABASE {name} OWNER app"]
+        )
+        as_administrator(["ALTER SYSTEM SET autovacuum_naptime = 1", "SELECT pg_reload_conf()"])
+        slowly = "autovacuum_vacuum_cost_delay = 100, autovacuum_vacuum_cost_limit = 1"
+        in_shadow = session(user="app", password=PASSWORD, dbname=name)
+        in_shadow([f"CREATE TABLE numbers WITH ({slowly}) AS SELECT generate_series(1, 200000)"])
+        vacuums = (
+            f"SELECT 1 FROM pg_stat_activity WHERE datname = '{name}' AND query LIKE 'autovacuum: %numbers%'"
+        )
+        wait_until(lambda: as_administrator([vacuums])[0], "a worker of autovacuum")
+        session(user="app", password=PASSWORD)(DIALECTS["PostgreSQL"]().drop(name))
+        assert as_administrator([f"SELECT 1 FROM pg_database WHERE datname = '{name}'"]) == [[]]

@@ -75,7 +75,12 @@ class PostgresDialect(Dialect):
         )
 
     def drop(self, name: str) -> list[str]:
-        return [f"DROP DATABASE IF EXISTS {name} WITH (FORCE)"]
+        # WITH (FORCE) fails while autovacuum is there (findings/postgres-drop-force-refused-during-autovacuum.sh).
+        return [
+            f"""SELECT pg_terminate_backend(pid)::text FROM pg_stat_activity
+            WHERE datname = '{name}' AND pg_has_role(usesysid, 'USAGE')""",
+            f"DROP DATABASE IF EXISTS {name}",
+        ]
 
     def claim(self, name: str) -> list[str]:
         return [f"SET application_name = '{name}'"]
