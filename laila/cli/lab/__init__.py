@@ -373,7 +373,7 @@ _CLIENT = command(
     "Run one of laila's client programs on a node: JSON lines in, JSON lines out. The lab starts this itself.",
     'examples:\n  echo \'{"op": "peers"}\' | laila lab client node\n'
     "  laila lab client locks --set service=/mnt/shared/locks",
-    option("KIND", "node, memory, replicas, shared, locks, agents or files"),
+    option("KIND", "the program, such as node, replicas or locks; an unknown one lists them all"),
     option("--set", "an option of the client", action="append", default=[], metavar="NAME=VALUE"),
     name="client",
     json="",

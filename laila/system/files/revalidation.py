@@ -160,7 +160,9 @@ def read_current(
         try:
             return attempt()
         except (OSError, LailaError) as error:
-            if not (is_stale(error) or is_transient(error)):
+            # An SMB server refuses to open a file while its writer still renames it.
+            is_being_renamed = fstype in SMB and _has_errno(error, errno.EBUSY)
+            if not (is_stale(error) or is_being_renamed or is_transient(error)):
                 raise
         time.sleep(delay)
     return attempt()
@@ -204,4 +206,8 @@ def list_current(directory: str | os.PathLike[str]) -> list[str]:
 
 def is_stale(error: BaseException) -> bool:
     """Whether this error, or the one that it explains, is about a stale file handle."""
-    return errno.ESTALE in (getattr(error, "errno", None), getattr(error.__cause__, "errno", None))
+    return _has_errno(error, errno.ESTALE)
+
+
+def _has_errno(error: BaseException, number: int) -> bool:
+    return number in (getattr(error, "errno", None), getattr(error.__cause__, "errno", None))
