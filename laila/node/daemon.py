@@ -121,7 +121,7 @@ class Daemon:
         state.volumes = config.volumes
         state.read_only_volumes = tuple(_read_only_volumes(config))
         state.listen = str(ListenAddress(config.listen.host, connection.port))
-        dial = partial(policy.communication.maintain, secret=secrets.keyring)
+        dial = partial(policy.communication.maintain, secret=secrets.keyring, permanent=True)
         discovery = Discovery(
             config.peers, dial, policy.communication.forget_dialer, every=config.resolve_every
         )

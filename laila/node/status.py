@@ -356,12 +356,9 @@ class Metrics:
             yield _metric(f"pool_{name}", text, ("pool", "kind"), values)
         if node["replicas"]:
             yield from _replicas(node["replicas"])
-        # A replica that dials the same address may have taken the link over from the configured peer's dialer.
-        dialers = () if policy is None else policy.communication.dialers
-        linked = {dialer.address for dialer in dialers if dialer.state is DialerState.UP}
         counts: Counter[tuple[str]] = Counter()
         for item in node["dialers"]:
-            counts[item["peer"],] += item["address"] in linked
+            counts[item["peer"],] += item["state"] == DialerState.UP.value
         yield _metric("peer_links", "Links that are up to a configured peer.", ("peer",), counts)
 
 

@@ -322,12 +322,14 @@ class Communication(Completable):
         first: Future | None = None,
         until: float = 0.0,
         any_address: bool = False,
+        permanent: bool = False,
     ) -> Dialer:
         """Keep a link to `host:port`: dial in the background until the node answers, and again after every loss.
 
         If `first` is given, it receives the peer's id, or the error of the first attempt, after which dialing stops.
         A handshake that a busy node drops is tried again until the monotonic time `until`.
         With `any_address`, the addresses of a host name are tried in random order, so that clients spread over them.
+        A later dialer of the same address replaces this one, unless it is `permanent`, as for a configured peer.
         """
         check_address(host, port)
         keyring = keyring_of(secret, also_accept)
@@ -336,7 +338,9 @@ class Communication(Completable):
             dialer.context for dialer in self.dialers if dialer.context.keyring.interchangeable(keyring)
         )
         context = next(shared, None) or ContextCache(self.identity, keyring, server=False)
-        dialer = Dialer(self, host, port, context, first=first, until=until, any_address=any_address)
+        dialer = Dialer(
+            self, host, port, context, first=first, until=until, any_address=any_address, permanent=permanent
+        )
         self._dialers.append(dialer)
         return dialer
 
@@ -587,7 +591,8 @@ class Communication(Completable):
             # The program dialed the same address again. The newest dialer keeps the link; the others would open more
             # links.
             for other in self.dialers:
-                if other is not source and (other.peer_id, other.address) == (source.peer_id, source.address):
+                is_same = (other.peer_id, other.address) == (source.peer_id, source.address)
+                if is_same and other is not source and not other.is_permanent:
                     self.forget_dialer(other)
         if duplicate is not None:
             duplicate.retire_duplicate()

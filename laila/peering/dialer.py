@@ -72,10 +72,12 @@ class Dialer:
         first: Future | None,
         until: float = 0.0,
         any_address: bool = False,
+        permanent: bool = False,
     ) -> None:
         self.host = host
         self.port = port
         self.address = format_address(host, port)
+        self.is_permanent = permanent
         self.state = DialerState.CONNECTING
         self.closed = False
         """Set permanently by `close`, from any thread; the I/O thread may change `state` at the same moment."""

@@ -15,7 +15,7 @@ from tests.support.waiting import wait_until
 
 
 @pytest.mark.real
-def test_a_link_to_a_peer_counts_whichever_dialer_keeps_it(nodes: Nodes) -> None:
+def test_a_link_to_a_peer_counts_although_a_replica_dials_it_too(nodes: Nodes) -> None:
     """After a restart, a replica dials its members while the node dials the same addresses as its peers."""
     peer = nodes.node("peer").start().ready()
     ports = {"listen": "127.0.0.1:0", "status": "127.0.0.1:0"}
@@ -24,7 +24,8 @@ def test_a_link_to_a_peer_counts_whichever_dialer_keeps_it(nodes: Nodes) -> None
         node.start()
         (first,) = node.state.discovery.dialers()
         wait_until(lambda: first.peer_id, "the link")
-        node.state.policy.communication.maintain("127.0.0.1", peer.port, nodes.secret)
-        wait_until(lambda: first.closed, "the second dialer to take over")
+        second = node.state.policy.communication.maintain("127.0.0.1", peer.port, nodes.secret)
+        wait_until(lambda: second.peer_id, "the second link")
         sample = f'laila_peer_links{{peer="{peer.address}"}} 1.0'.encode()
         wait_until(lambda: sample in Metrics(node.state).exposition(), "the link to be counted")
+        assert not first.closed

@@ -58,6 +58,24 @@ def test_dialers_share_a_tls_context_only_with_the_same_secrets() -> None:
     assert [context is one for context in (same, *others)] == [True, False, False]
 
 
+def test_a_permanent_dialer_outlasts_a_later_one_of_its_address() -> None:
+    """A node's replica dials its configured peers too, and stops that when they are no longer members."""
+    with node("hub") as (hub, listener), DefaultPolicy(limits=FAST) as policy:
+        configured = policy.communication.maintain("127.0.0.1", listener.port, SECRET, permanent=True)
+        wait_until(lambda: configured.state is DialerState.UP)
+        later = policy.communication.maintain("127.0.0.1", listener.port, SECRET)
+        wait_until(lambda: policy.communication.stats.links_opened > 1 and later.state is DialerState.UP)
+        policy.communication.forget_dialer(later)
+        attempts = configured.attempts
+
+        def is_dialed_again() -> bool:
+            if policy.global_id in hub.peers:
+                hub.communication.remove_peer(policy.global_id)
+            return configured.attempts > attempts
+
+        wait_until(is_dialed_again)
+
+
 def test_a_port_that_says_nothing_is_dialed_again() -> None:
     with (
         socket.create_server(("127.0.0.1", 0)) as silent,
