@@ -10,11 +10,12 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
 from laila.errors import LockTimeout, LockUnavailable
-from laila.locks import FlockService, flock, lockfile
+from laila.locks import FlockService, flock, lock_file_state, lockfile
 from laila.locks.lockfile import LockFile
 from laila.system.files.mounts import mount_of
 from tests.support.clock import ManualClock
@@ -50,6 +51,20 @@ def test_a_held_lock_that_smb_reports_as_eacces_is_busy(
     monkeypatch.setattr(fcntl, "flock", smb)
     with FlockService(tmp_path) as other, other.lock("job"):
         assert service.lock("job").try_acquire() is None
+
+
+def test_a_waiter_on_nfs3_does_not_block_in_the_kernel(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    mount = replace(mount_of(tmp_path), fstype="nfs")
+    monkeypatch.setattr(lockfile, "mount_of", lambda path: mount)
+    monkeypatch.setattr(lockfile, "fstype_by_device", {})
+    calls = Mock(wraps=REAL)
+    monkeypatch.setattr(lock_file_state, "flock", calls)
+    with FlockService(tmp_path) as service:
+        state = service.lock("job").state
+        state.release(state.block(shared=False))
+    assert [call.args[1] for call in calls.call_args_list] == [fcntl.LOCK_UN]
 
 
 def test_idle_files_that_have_become_stale_are_opened_again(
