@@ -17,7 +17,7 @@ from tests.locks.servers import DurablePostgresServer, RedisServer, started
 from tests.peering.support import node
 from tests.pools.s3_server import shared_server
 from tests.pools.seaweedfs import shared_seaweed
-from tests.support.leaks import for_the_session
+from tests.support.session_resources import for_the_session
 
 POSTGRES = pytest.param("postgres", marks=pytest.mark.real)
 S3 = pytest.param("s3", marks=[pytest.mark.real, pytest.mark.xdist_group("s3")])

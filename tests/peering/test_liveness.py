@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import select
 import signal
 import threading
 import time
@@ -95,7 +96,7 @@ def test_a_link_heals_by_itself_and_acknowledged_entries_are_there(tmp_path: Pat
             assert peer.remember(ids, pool_nickname="durable").data == list(acknowledged.values())
 
 
-@pytest.mark.thorough(but=["epoll"])
+@pytest.mark.thorough(but=["epoll"] if hasattr(select, "epoll") else [])
 def test_one_dead_peer_does_not_disturb_the_others() -> None:
     """Calls to others are answered while it is still waited for."""
     long_timeouts = Limits(request_timeout=3600.0, ping_interval=0.2, dead_after=3600.0)

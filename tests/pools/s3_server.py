@@ -20,7 +20,7 @@ from importlib.util import find_spec
 from typing import Any
 
 from tests.locks.servers import PASSWORD, Server, started
-from tests.support.leaks import for_the_session
+from tests.support.session_resources import for_the_session
 
 BUCKET = "pools"
 

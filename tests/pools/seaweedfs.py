@@ -10,8 +10,8 @@ from typing import Any
 
 from tests.locks.servers import PASSWORD, Server, started
 from tests.support.conda_forge import conda_program
-from tests.support.leaks import for_the_session
 from tests.support.ports import free_port
+from tests.support.session_resources import for_the_session
 
 BUCKET = "pools"
 ACCESS_KEY = "tester"

@@ -18,7 +18,6 @@ What several modules share belongs to a session fixture, or is created by a func
 from __future__ import annotations
 
 import contextlib
-import functools
 import gc
 import io
 import os
@@ -30,19 +29,17 @@ import threading
 import time
 import uuid
 import warnings
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Generator, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from types import FrameType
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import psutil
 import pytest
 
 from laila.testing.plugin import _LABS
 from tests.support import ports
-
-T = TypeVar("T")
 
 GRACE = 30.0
 """Seconds for which a resource may outlive its module. Some threads end by themselves when they are idle."""
@@ -129,25 +126,13 @@ def _resources() -> set[Resource]:
 
 
 @contextlib.contextmanager
-def _sharing() -> Iterator[None]:
+def sharing() -> Iterator[None]:
     """What the block leaves behind belongs to the session."""
     before = _resources()
     try:
         yield
     finally:
         _shared.update(_resources() - before)
-
-
-def for_the_session(create: Callable[[], T]) -> Callable[[], T]:
-    """Decorate a function that is called once, and whose result all modules share."""
-
-    @functools.cache
-    @functools.wraps(create)
-    def once() -> T:
-        with _sharing():
-            return create()
-
-    return once
 
 
 def _leftovers(before: set[Resource]) -> set[Resource]:
@@ -267,7 +252,7 @@ def pytest_sessionstart(session: pytest.Session) -> None:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_fixture_setup(fixturedef: pytest.FixtureDef[Any]) -> Generator[None, object, object]:
-    with _sharing() if fixturedef.scope == "session" else contextlib.nullcontext():
+    with sharing() if fixturedef.scope == "session" else contextlib.nullcontext():
         return (yield)
 
 

@@ -48,7 +48,7 @@ INNOCENT = {
 }
 HELD = """
 import os, queue, socket
-from tests.support.leaks import for_the_session
+from tests.support.session_resources import for_the_session
 objects = []
 pipe, _ = os.pipe()  # its readers end with pytest
 client = for_the_session(socket.socket)
