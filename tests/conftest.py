@@ -22,6 +22,7 @@ import hypothesis
 import pytest
 
 from laila.peering.policy import policies
+from laila.system import macos
 from tests.support import forked
 from tests.support.effort import THOROUGH, slow_clients
 from tests.support.memory_disk import memory_directory
@@ -66,6 +67,8 @@ _in_fast_test = ContextVar("in_fast_test", default=False)
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_configure(config: pytest.Config) -> None:
+    if macos.IS_MACOS:
+        macos.raise_file_limit()  # some tests open hundreds of connections
     if config.option.basetemp is None:
         directory = config.option.basetemp = memory_directory("laila-tests-")
         config.add_cleanup(lambda: shutil.rmtree(directory, ignore_errors=True))

@@ -47,6 +47,7 @@ from laila.system.files.durable_files import (
 )
 from laila.system.files.revalidation import MISSING, list_current
 from laila.system.forks import unlocked_in_child
+from laila.system.records import later_release
 
 RESOLUTION = 50
 """Milliseconds: a value is published only when it is at least this much later than the current one."""
@@ -334,6 +335,7 @@ _LINE = re.compile(
     rb"laila beat 1 (?P<instance>[0-9a-f]{32}) (?P<count>[0-9]{15}) (?P<at>[0-9]{15}) (?P<expiry>[0-9]{10})"
     rb"(?: (?P<horizon>[0-9]{15}):(?P<held>(?:[0-9a-f]{8})*+))? (?P<checksum>[0-9a-f]{8})\n"
 )
+_LATER_LINE = re.compile(rb"(?P<text>laila beat (?!1 )[^\n]*) (?P<checksum>[0-9a-f]{8})\n")
 _MAX_SIZE = 16 << 20
 _PAGE = 4096
 _ATTEMPTS = 4  # a line that is being rewritten is whole a moment later
@@ -391,8 +393,13 @@ class Heartbeat:
 
     @classmethod
     def parse(cls, data: bytes) -> Heartbeat | None:
-        """Parse the first line. A file is never truncated, so the end of a longer heartbeat may follow it."""
+        """Parse the first line. A file is never truncated, so the end of a longer heartbeat may follow it.
+
+        Raises UpgradeRequired for a later format, whose agent would otherwise count as dead and lose its tasks.
+        """
         match = _LINE.match(data)
+        if (later := _LATER_LINE.match(data)) and int(later["checksum"], 16) == zlib.crc32(later["text"]):
+            raise later_release("another agent's heartbeat")
         if (
             match is None
             or int(match["at"]) > MAX_TIME

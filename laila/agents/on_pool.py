@@ -50,6 +50,9 @@ CONTENT_SPACES = (rows.ARTIFACTS, rows.REMOVALS, AGENTS, TASKS)
 """The spaces whose rows show that a table has a store."""
 _LEASES = "leases"
 _KEPT = "kept"
+_BEATS = "beats"
+LIVENESS_SPACES = (AGENTS, _BEATS, _LEASES, _KEPT)
+"""The spaces that describe running agents."""
 _MAX_REMEMBERED = 10_000
 _REGISTRATIONS_PER_READ = 256
 """With the most metadata, this many are about as large as the largest result."""
@@ -74,7 +77,7 @@ class PoolStorage(AgentStorage):
             trust.with_certificate_source(partial(rows.certificates, table), table.argument)
         )
         self.clock = AgentClock(table.clock.recent if clock is SYSTEM else clock.now, clock)
-        self.beats = _HeartbeatRows(table, self.clock, "beats")
+        self.beats = _HeartbeatRows(table, self.clock, _BEATS)
         self.leases = _HeartbeatRows(table, self.clock, _LEASES, opener)
         self.logs = _TaskRows(table, clock)
 
@@ -206,7 +209,7 @@ class _RowChange:
 
     def remove(self) -> bool:
         if removed := self.table.delete(f"{AGENTS}/{self.agent_id}", self.version or ""):
-            self.table.delete(f"beats/{self.agent_id}", ANY_VERSION)
+            self.table.delete(f"{_BEATS}/{self.agent_id}", ANY_VERSION)
         return removed
 
     def quarantine(self, why: ArtifactError) -> None:

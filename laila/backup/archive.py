@@ -18,7 +18,8 @@ has a slash in its name, and these *rows* do. Their digest is their SHA-256 too,
     removed/NAME       the `VersionSummary` of the last version of a removed artifact
     plain/NAME[/PART]  the ids of an artifact's earlier files without a lineage, separated by white space
 
-The artifacts and the rows of an application have the same names, after `applications/APPLICATION/`.
+The artifacts and the rows of an application have the same names, after `applications/APPLICATION/`. A backup with
+another kind of row is not restored.
 
 The summary is JSON with the SHA-256 of everything before it, so its one signature covers the entries and the list of
 names too. The signed message begins with the first line, so that nothing else that a trusted key has signed, such as an
@@ -48,6 +49,7 @@ from laila.errors import BadValue, Corrupt, UntrustedSigner
 from laila.pools import record_format
 from laila.system import buffers
 from laila.system.name_rules import is_application_name, is_name
+from laila.system.records import later_release
 
 OnProgress = Callable[[int, int | None, int], None]
 """Called with the number of finished names, their total if it is known, and the bytes so far."""
@@ -65,6 +67,7 @@ _HEADER = struct.Struct("<HQ32s")
 _SIZES = struct.Struct("<HQ")
 _ENTRY_HEADER = struct.Struct("<8sQd?HH")
 _ENTRY = "entry:"
+_KINDS = (_ENTRY, _SMALL_ENTRIES, TASK, REMOVAL, PLAIN_FILES)
 _RESERVED = "entry:#"
 _HASHED = "entry:#sha256="
 _MAX_PLAIN_KEY = 500
@@ -318,6 +321,10 @@ class VerifiedBackup(BackupReader):
         self.artifact_digests: dict[str, dict[str, bytes]] = {"": {}}
         """The digest of each artifact, by application and name. It has every application, even without artifacts."""
         self.summary = self.verify(trust, progress)
+        for name in self._versions:
+            own_name = _split_application(name)[1]
+            if "/" in own_name and not own_name.startswith(_KINDS):
+                raise later_release(f"{location}, with its row {name!r:.100},")
         for application in filter(is_application_name, self.summary.applications):
             self.artifact_digests.setdefault(application, {})
 

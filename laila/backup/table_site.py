@@ -7,12 +7,13 @@ from collections.abc import Iterable, Sequence
 from functools import partial
 from pathlib import Path
 
-from laila.agents.on_pool import CONTENT_SPACES, TASKS, PoolStorage, records_in
+from laila.agents.on_pool import CONTENT_SPACES, LIVENESS_SPACES, TASKS, PoolStorage, records_in
 from laila.artifacts import Artifact, TrustSet, storing
 from laila.backup.archive import PLAIN_FILES, REMOVAL, backup_name
 from laila.backup.dump import Dump
 from laila.backup.site import Site
 from laila.coordination.application_table import ApplicationTable, keys_in, split_application
+from laila.coordination.lock_queue import LOCK_SPACES
 from laila.coordination.table import StoredRow, Table
 from laila.errors import BadConfig, Corrupt, LimitExceeded
 from laila.pools.base import Pool
@@ -26,7 +27,7 @@ from laila.replication.pool import ENTRY, ReplicatedPool, record_of
 from laila.replication.protocol import ANY, SkipTo
 from laila.replication.replica_table import ROW, ReplicaTable, replica_key, table_key
 from laila.stores import rows
-from laila.stores.replicated.adoption import adopt_files, waiting_names
+from laila.stores.replicated.adoption import ADOPTED, adopt_files, waiting_names
 from laila.stores.rows import VersionSummary, key_of
 from laila.stores.shared.on_pool import OnPool
 from laila.stores.table_store import PlainFileRows, TableStore
@@ -34,6 +35,7 @@ from laila.system.clock import SYSTEM
 from laila.system.files.durable_files import cache_home
 from laila.system.keyring import Keyring
 from laila.system.name_rules import is_application_name
+from laila.system.records import later_release
 
 ENTRIES = "the entries"
 """Their name among those that a backup lacks."""
@@ -43,6 +45,8 @@ _NO_ENTRIES = tuple(f"{end}{mark}".encode() for end in NO_ENTRIES for mark in ("
 _APPLICATION_ENTRY = APPLICATION_ENTRY.encode()
 _NO_ROW = ENTRY
 _PLAIN = "plain"
+_NOT_EXPORTED = (*LIVENESS_SPACES, *LOCK_SPACES, rows.CERTIFICATES, rows.RESTORES, rows.REMOVALS)
+"""The spaces whose rows a restore does not need. Removals are exported only if they have a signer."""
 
 
 class TableSite(Site):
@@ -216,8 +220,10 @@ def _export_snapshot(dump: Dump, snapshot: Iterable[Row]) -> None:
         value = row.value or b""
         if key[:1] in (FILE, ROW):
             _export_row(dump, table_key(key), StoredRow("", row.summary or b"", value))
-        elif key[:1] != ENTRY or key.endswith(_NO_ENTRIES):
+        elif key == ADOPTED or (key[:1] == ENTRY and key.endswith(_NO_ENTRIES)):
             continue
+        elif key[:1] != ENTRY:
+            _note_unknown(dump, key[:1].hex())
         elif type(value) is bytes and value.startswith(bare_prefix(len(value))):
             if key.endswith(_APPLICATION_ENTRY):
                 dump.note_application(split_application_entry(key[1:].decode(errors="replace"))[0])
@@ -249,3 +255,9 @@ def _export_row(dump: Dump, key: str, row: StoredRow) -> None:
         dump.add_row(backup_name(application, REMOVAL + name), row.summary)
     elif space == _PLAIN:
         dump.add_row(backup_name(application, PLAIN_FILES + name), row.value)
+    elif space not in _NOT_EXPORTED:
+        _note_unknown(dump, space)
+
+
+def _note_unknown(dump: Dump, kind: str) -> None:
+    dump.summary.missing[f"rows of the kind {kind!r:.50}"] = str(later_release("this kind"))

@@ -11,12 +11,15 @@ set back. So one further row in each space keeps the highest token of all that w
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 from collections.abc import Callable, Sequence
 from typing import Any, Protocol
 
 import msgspec
 
+from laila.codec import Buffer
 from laila.coordination.lock_queue import TOKENS_PER_SECOND, LockQueue
+from laila.system.records import later_release
 
 IDLE_AFTER = 60.0
 """Seconds after its last grant at which a free lock's row may go. Two readings of the clock differ by far less."""
@@ -25,7 +28,9 @@ _FLOOR = "."
 _BATCH = 256
 
 encode_queue = msgspec.msgpack.Encoder().encode
-decode_queue = msgspec.msgpack.Decoder(LockQueue).decode
+_decode_queue = msgspec.msgpack.Decoder(LockQueue).decode
+_decode_fields = msgspec.msgpack.Decoder(dict[str, msgspec.Raw]).decode
+_FIELDS = frozenset(field.name for field in dataclasses.fields(LockQueue))
 
 
 class Rows(Protocol):
@@ -38,6 +43,16 @@ class Rows(Protocol):
     def put(self, key: str, version: str | None, value: bytes, summary: bytes) -> str | None: ...
 
     def delete(self, key: str, version: str) -> bool: ...
+
+
+def decode_queue(data: Buffer) -> LockQueue:
+    """Parse a lock's row. Raises DecodeError or UnicodeError if it is damaged.
+
+    A later format has a further field, and raises UpgradeRequired. Rewriting it would take the lock from its holder.
+    """
+    if unknown := _decode_fields(data).keys() - _FIELDS:
+        raise later_release(f"a lock with the field {min(unknown)!r:.50}")
+    return _decode_queue(data)
 
 
 def space_of(key: str) -> str:

@@ -73,7 +73,7 @@ _USUAL_HEADER = 256
 _LENGTHS = (4, 5, 6, 8)
 _SCALARS = frozenset({type(None), bool, int, float, str, bytes, complex})
 _MISSING: Final = object()
-_NO_RECORD = "these bytes are a value, but not an entry's record"
+_NO_RECORD = "these bytes are a value, but not an entry's record that this release can read"
 NO_CODE = (
     "laila runs no code from a pool or a peer, because every writer could then take over this process; "
     "compute the value in your program and memorize the result, or offer the function as a service"

@@ -184,6 +184,8 @@ decode_part = msgspec.msgpack.Decoder[Operations](Operations).decode
 
 
 class Status(IntEnum):
+    """The outcome of a transaction. Only one that is `COMMITTED` has written anything now."""
+
     COMMITTED = 0
     FAILED = 1
     """A comparison did not hold."""

@@ -29,6 +29,7 @@ from laila.system.files.durable_files import reported
 from laila.system.files.maps import map_file
 from laila.system.identity import Identity
 from laila.system.keyring import Secret
+from laila.system.records import later_release
 from laila.system.scratch import temporary_map
 
 ARTIFACTS = FILE_SPACE
@@ -37,7 +38,8 @@ REMOVALS = "removed"
 IN_MEMORY = 16 << 20
 """The size up to which a version is kept in memory. A larger one is in an anonymous file in TMPDIR."""
 CERTIFICATES = "certificates"
-RESTORE_RECORD = "restores/latest"
+RESTORES = "restores"
+RESTORE_RECORD = f"{RESTORES}/latest"
 _ATTESTED = b"laila version summary 1\n"
 """Begins the signed message, so that nothing else that a key has signed can pass for it."""
 
@@ -80,17 +82,26 @@ class VersionSummary(NamedTuple):
 
     @classmethod
     def parse(cls, name: str, data: bytes | None) -> VersionSummary:
-        """Parse a row's summary. Raises ArtifactCorrupt, since whoever may write can put anything there."""
+        """Parse a row's summary. Raises UpgradeRequired, or ArtifactCorrupt: a writer can put anything there."""
         try:
             summary: VersionSummary = msgspec.msgpack.decode(data or b"", type=cls)
             bytes.fromhex(summary.signer)
             bytes.fromhex(summary.digest)
             Version("any", summary.sequence + 1, summary.root)  # or the name could never be written again
         except (msgspec.DecodeError, ValueError) as error:
+            if cls._has_further_fields(data or b""):
+                raise later_release(f"the artifact {name!r}") from None
             raise ArtifactCorrupt(
                 f"it is damaged, or was not saved as an artifact ({error}); remove it", path=name
             ) from None
         return summary
+
+    @classmethod
+    def _has_further_fields(cls, data: bytes) -> bool:
+        try:
+            return len(msgspec.msgpack.decode(data, type=list[msgspec.Raw])) > len(cls._fields)
+        except msgspec.DecodeError:
+            return False
 
     def packed(self) -> bytes:
         return msgspec.msgpack.encode(self)

@@ -1,4 +1,4 @@
-"""Encodes the records of requests so that a later release can add optional fields to them."""
+"""Lets later releases extend records: requests leave out defaults, and unknown records are refused."""
 
 from __future__ import annotations
 
@@ -6,6 +6,9 @@ from typing import Any
 
 from msgspec import Struct
 from msgspec.structs import astuple
+
+from laila.errors import UpgradeRequired
+from laila.version import full_version
 
 
 def without_defaults(record: Struct) -> tuple[Any, ...]:
@@ -22,3 +25,8 @@ def without_defaults(record: Struct) -> tuple[Any, ...]:
         length -= 1
     tag = record.__struct_config__.tag
     return values[:length] if tag is None else (tag, *values[:length])
+
+
+def later_release(what: str) -> UpgradeRequired:
+    """Return the error for something that is intact but unknown, and must not be treated as damaged or absent."""
+    return UpgradeRequired(f"{what} is of a later release than laila {full_version()}; upgrade laila here")

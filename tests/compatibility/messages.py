@@ -5,30 +5,47 @@ The samples of typed records are derived from their types, so a new request or f
 
 from __future__ import annotations
 
+import json
 import typing
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
+from unittest import mock
 
 import msgspec
 from msgspec import inspect as types
 
+import laila
+from laila.agents.liveness import Heartbeat
 from laila.codec import Encoded
 from laila.coordination.lock_queue import LockCall, LockQueue
 from laila.coordination.table import TableInfo
 from laila.errors import EntryNotFound
+from laila.locks import connect
+from laila.locks.kubernetes_queue import QueueEntry, QueueState, object_name
+from laila.locks.postgres_lock import lock_key
+from laila.locks.volumecheck.nodes import SERVICE as VOLUME_SERVICE
+from laila.peering.services import REPLICA_SERVICE
 from laila.peering.verbs import versioned_operations as versions
-from laila.peering.verbs.table_operations import OPERATIONS, PoolOffer, TableRequest
+from laila.peering.verbs.prefix_watch import PageAnswer
+from laila.peering.verbs.table_operations import OPERATIONS, TABLE_SERVICE, PoolOffer, TableRequest
 from laila.peering.verbs.versioned_operations import VersionedAnswer, VersionedRequest
 from laila.peering.wire import frames, messages
 from laila.peering.wire.messages import Hello, Opcode
 from laila.pools import record_format
+from laila.pools.backend import ChangePage, NamedChange
+from laila.pools.entries import record_header
 from laila.replication import commands, protocol
+from laila.replication.links import to_wire
 from laila.replication.member.label_changes import LabelChange
+from laila.replication.protocol import Missing, Pieces
 from laila.replication.raft.core import HardState
 from laila.replication.raft.messages import LogEntry, Message
 from laila.replication.storage.history import Change
 from laila.replication.storage.table import Header
 from laila.stores.rows import VersionSummary
+from laila.system.files.mounts import Mount
+from laila.system.files.volume_verdict import Evidence, VolumeVerdict
+from laila.system.keyring import Role
 from laila.system.records import without_defaults
 
 _RECORD = Encoded(b"head", (b"buffer",))
@@ -58,6 +75,8 @@ RECORDS: dict[str, tuple[type, ...]] = {
 def samples() -> Iterator[Sample]:
     yield from _frames()
     yield from _services()
+    yield from _lock_servers()
+    yield from _stored_by_applications()
     request_decoder = msgspec.msgpack.Decoder(typing.Union[protocol.REQUESTS]).decode  # noqa: UP007
     for group, kinds in RECORDS.items():
         for kind in kinds:
@@ -77,11 +96,24 @@ def samples() -> Iterator[Sample]:
     )
 
 
+def is_frozen(name: str) -> bool:
+    """Whether a sample must have the same bytes in every release.
+
+    Optional fields may be added to requests, and any field to the hello, to errors and to a member's `Sender`. A stored
+    record changes one release after its new format can be read.
+    """
+    may_grow = ("hello", "error", "replica request Deliver", "answer Delivered", "page of a watch", "stored ")
+    return not (name.startswith(may_grow) or name.endswith("with all fields"))
+
+
 def _frames() -> Iterator[Sample]:
     for kind in frames.FrameKind:
         yield Sample(f"frame {kind.name}", frames.frame(kind, 1), lambda data: frames.FrameKind(data[4]))
     for flag in frames.Flag:
         yield Sample(f"flag {flag.name}", bytes([flag]), lambda data: frames.Flag(data[0]))
+    for member in (*commands.Status, *Role):
+        kind = type(member)
+        yield Sample(f"{kind.__name__} {member.name}", bytes([member]), lambda data, kind=kind: kind(data[0]))
     for op in Opcode:
         yield Sample(
             f"call {op.name}", messages.pack_call(op, "pool", None, ["to", "peer"]), messages.unpack_call
@@ -92,7 +124,59 @@ def _frames() -> Iterator[Sample]:
     yield Sample("error", messages.pack_error(EntryNotFound("text", missing=("id",))), messages.unpack_error)
 
 
+def _lock_servers() -> Iterator[Sample]:
+    """Two releases exclude each other only if they give a lock the same keys."""
+    with connect("redis://host") as redis, connect("etcd://host") as etcd:
+        yield _text("keys of a lock in Redis", redis.keys("report"))
+        yield _text("keys of a lock in etcd", vars(etcd.queue(etcd.lock("report"))))
+    yield _text("key of a lock in PostgreSQL", lock_key("laila/locks/report"))
+    yield _text("name of a lock in Kubernetes", object_name("laila/locks/report"))
+    entry = QueueEntry("id", False, 1, 2, 3, "node", "host", 4, 5.0, "purpose", 6.0, 7)
+    yield Sample(
+        "queue of a lock in Kubernetes",
+        QueueState(8, 9, (entry,)).text().encode(),
+        lambda data: QueueState.of(data.decode()),
+    )
+
+
+def _stored_by_applications() -> Iterator[Sample]:
+    def parse_heartbeat(data: bytes) -> None:
+        assert Heartbeat.parse(data) is not None
+
+    beat = Heartbeat("0" * 32, 1, 2, frozenset({3}), 4, 5)
+    yield Sample("stored heartbeat", beat.encode(), parse_heartbeat)
+    with mock.patch("laila.pools.entries.SYSTEM", wall=lambda: 1.8e9):
+        entries = {
+            "constant": laila.constant(1, nickname="name"),
+            "variable": laila.variable(1, nickname="name", history=2, ttl=3),
+        }
+    for name, entry in entries.items():
+        yield Sample(f"stored {name}", bytes(entry.record.head), lambda data: record_header(Encoded(data)))
+    mount = Mount("nfs4", "server:/", ("noac",), "0:1")
+    verdict = VolumeVerdict("UNSAFE", "reason", (Evidence("flock", "bad", "text"),), mount)
+    yield Sample(
+        "stored verdict on a volume",
+        json.dumps(verdict.to_dict()).encode(),
+        lambda data: VolumeVerdict.from_dict(json.loads(data)),
+    )
+
+
+def _text(name: str, value: object) -> Sample:
+    return Sample(name, json.dumps(value).encode(), json.loads)
+
+
 def _services() -> Iterator[Sample]:
+    yield _text("names of services", [REPLICA_SERVICE, TABLE_SERVICE, versions.SERVICE, VOLUME_SERVICE])
+    for name, value in (("call", protocol.Barrier("store", ())), ("pieces", Pieces([b"a", *Missing]))):
+        yield Sample(f"fields of a replica's {name}", messages.pack(to_wire(value)[0]), messages.unpack)
+    page = PageAnswer(
+        ChangePage(b"cursor", [NamedChange("key", "version", nickname="name")], True, exact=True)
+    )
+    yield Sample(
+        "page of a watch",
+        messages.pack(page.to_wire().fields),
+        lambda data: PageAnswer.from_wire(messages.unpack(data), ()),
+    )
     for do, key_count in OPERATIONS.items():
         request = TableRequest(do, "pool", ["space/name"] * (1 if key_count is None else key_count))
         yield Sample(

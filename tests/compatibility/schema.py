@@ -46,6 +46,8 @@ def lines() -> Iterator[str]:
     for record in (Hello, TableRequest, VersionedRequest):
         for position, name in enumerate(record._fields):
             default = record._field_defaults.get(name, msgspec.NODEFAULT)
+            if record is Hello and name in ("level", "first", "last"):  # each release announces its own
+                default = msgspec.NODEFAULT
             yield _field("call", record.__name__, position, name, default)
     yield from _shared_names()
     yield from _keys_of_answers()

@@ -9,7 +9,7 @@ import inspect
 import io
 import json
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from importlib import import_module
 from pathlib import Path
 from typing import Any
@@ -71,6 +71,7 @@ def declared() -> Iterator[str]:
     for name in COMMANDS:
         yield from _options(_children(make_parser(name))[name])
     yield from (f"setting {key.name} {key.env} {key.flag}" for key in KEYS)
+    yield from (f"variable {name}" for name in _documented_variables())
     yield from (f"limit {field.name}" for field in dataclasses.fields(Limits))
     yield from (f"lab result {field.name}" for field in dataclasses.fields(RunResult))
     values = yaml.safe_load((CHART / "values.yaml").read_text())
@@ -177,3 +178,14 @@ def _paths(values: dict[str, Any]) -> Iterator[str]:
         yield key
         if isinstance(value, dict):
             yield from (f"{key}.{path}" for path in _paths(value))
+
+
+def _documented_variables() -> set[str]:
+    """Return the environment variables that both the package and the documentation name."""
+    root = Path(__file__).parents[2]
+
+    def named_in(files: Iterable[Path], pattern: str) -> set[str]:
+        return {name for file in files for name in re.findall(pattern, file.read_text())}
+
+    in_code = named_in((root / "laila").rglob("*.py"), r'"(LAILA_[A-Z_]+)"')
+    return in_code & named_in((root / "docs").rglob("*.md"), r"LAILA_[A-Z_]+")

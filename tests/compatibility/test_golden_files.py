@@ -18,8 +18,8 @@ MESSAGES = f"""A message or a stored record has changed. Nodes of the previous r
 - A log entry or a stored record cannot grow. Add a new kind, and write it only once the store has its level.
 Then raise LEVEL if this release has not done so yet, and run {RECORD}. See docs/internals/changing-formats.md."""
 FORMATS = f"""The files of a storage have changed. This release must read the old ones, and the previous one the new:
-- On replicas, write the new format only once the store has its level.
-- Elsewhere, ship the reader one release before the writer.
+- Write a new format of a replica's own files only once the store has its level.
+- For all else, including the rows and entries on replicas, ship the reader one release before the writer.
 Then run {RECORD}. See docs/internals/changing-formats.md."""
 SURFACE = f"""The public surface has changed. You may add to it. To remove or change something, keep it working with a
 warning for one release, and list its line in that release's deprecated.txt.
@@ -95,6 +95,13 @@ def test_the_messages_of_a_release_are_readable(release: Path) -> None:
     for line in (release / "messages.txt").read_text().splitlines():
         name, _, data = line.rpartition(": ")
         decoders[name](bytes.fromhex(data))
+
+
+@each_release
+def test_a_release_gets_the_bytes_that_it_knows_unless_a_new_feature_is_used(release: Path) -> None:
+    released = (release / "messages.txt").read_text().splitlines()
+    frozen = {line for line in released if messages.is_frozen(line.rpartition(": ")[0])}
+    assert frozen - set(message_lines()) == set(), MESSAGES
 
 
 @each_release

@@ -2,30 +2,51 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import zlib
+from collections.abc import Callable, Iterator
+from pathlib import Path
 from typing import Any
 
 import msgpack
 import pytest
 
-from laila import ReplicatedPool
-from laila.errors import InvalidRequest, LockTimeout, QuorumLost, UpgradeRequired
+from laila import ReplicatedPool, SharedArtifactStore
+from laila.agents.liveness import Heartbeat
+from laila.backup import table_site
+from laila.errors import InvalidRequest, LockRefused, LockTimeout, QuorumLost, UpgradeRequired
+from laila.locks.lock_server import ServerSettings
+from laila.locks.table_lock import TableService
 from laila.peering.peer import Peer
 from laila.peering.verbs.call_future import LinkFuture
 from laila.peering.verbs.table_operations import TABLE_SERVICE, TableRequest
 from laila.peering.verbs.versioned_operations import SERVICE, VersionedRequest
-from laila.peering.wire.messages import FORGET, INVOKE, MEMORIZE, pack_error, unpack_error
+from laila.peering.wire.messages import (
+    FORGET,
+    INVOKE,
+    KEYS,
+    MEMORIZE,
+    pack_error,
+    unpack_call,
+    unpack_error,
+    unpack_preview,
+)
+from laila.pools import MemoryPool
 from laila.replication import protocol
-from laila.replication.commands import Adjust, pack
+from laila.replication.batch import Batch, Value
+from laila.replication.client import Client
+from laila.replication.commands import Adjust, Result, Status, pack
 from laila.replication.raft.messages import AppendRequest, LogEntry
+from laila.replication.replica_table import replica_key
 from laila.replication.storage.directory import Directory
 from laila.version import LEVEL, full_version
-from tests.peering.support import connect, misstate, node
+from tests.peering.support import SECRET, connect, misstate, node
+from tests.stores.machines import command
 
 UNKNOWN_REQUESTS = {
     "operation": (99, None, None),
     "argument of a write": (MEMORIZE, None, [[], [], None, "condition"]),
     "argument of a removal": (FORGET, None, [[], False, "condition"]),
+    "argument of a listing": (KEYS, None, ["prefix", "limit"]),
     "service": (INVOKE, "laila/later", {}),
     "operation on a table": (INVOKE, TABLE_SERVICE, TableRequest("later", "store").to_wire()),
     "field for a table": (INVOKE, TABLE_SERVICE, TableRequest("time", "store").to_wire() | {"later": 1}),
@@ -82,6 +103,69 @@ def test_between_equal_levels_an_unknown_request_is_invalid() -> None:
         pytest.raises(InvalidRequest, match="not a valid request"),
     ):
         call(connect(client, server), *UNKNOWN_REQUESTS["operation"])
+
+
+@pytest.mark.parametrize("read", [unpack_call, unpack_preview])
+def test_a_further_field_of_the_envelope_does_not_close_the_link(read: Callable[[bytes], object]) -> None:
+    with pytest.raises(InvalidRequest, match="5 fields"):
+        read(msgpack.packb([KEYS, None, None, None, "deadline"]))
+
+
+def test_a_write_with_an_unknown_status_is_not_acknowledged(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with ReplicatedPool([tmp_path]) as pool:
+        monkeypatch.setattr(Client, "_commit", lambda *_: Result(max(Status) + 1, 0))
+        with pytest.raises(UpgradeRequired, match="nothing was written"):
+            pool["key"] = "value"
+
+
+def test_a_lock_of_a_later_format_is_not_taken_from_its_holder() -> None:
+    with MemoryPool() as pool, TableService(pool.table, ServerSettings()) as locks:
+        key = "locks/laila/locks/report"
+        version = pool.table.put(key, None, msgpack.packb({"requests": [], "format": 2}))
+        with pytest.raises(LockRefused, match="later release"):
+            locks.lock("report").acquire(60)
+        assert pool.table.versions([key]) == [version]
+
+
+def test_an_agent_with_a_later_heartbeat_does_not_count_as_dead() -> None:
+    line = b"laila beat 2 something new"
+    assert Heartbeat.parse(line + b" 00000000\n") is None, "that one is torn"
+    with pytest.raises(UpgradeRequired, match="heartbeat"):
+        Heartbeat.parse(line + b" %08x\n" % zlib.crc32(line))
+
+
+def test_an_artifact_with_a_later_summary_is_not_called_damaged() -> None:
+    with MemoryPool() as pool, SharedArtifactStore(pool, secret=SECRET) as store:
+        store.create("plan", "text")
+        (row,) = pool.table.get(["artifacts/plan"])
+        summary = msgpack.packb([*msgpack.unpackb(row.summary), "later"])
+        pool.table.put("artifacts/plan", row.version, row.value, summary)
+        with pytest.raises(UpgradeRequired, match="'plan'"), store.edit("plan") as artifact:
+            artifact.add_text("more")
+
+
+@pytest.mark.parametrize("key", [replica_key("later/name"), b"zname"])
+def test_a_backup_is_incomplete_without_rows_of_a_later_kind(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], key: bytes
+) -> None:
+    with ReplicatedPool([tmp_path / "replica"]) as pool:
+        batch = Batch()
+        batch.put(key, Value([b"value"]))
+        pool.backend.client.commit(batch)
+    assert command("backup", "create", tmp_path / "backup", "--store", tmp_path / "replica") == 1
+    assert "is of a later release" in capsys.readouterr().out
+
+
+def test_a_backup_with_rows_of_a_later_kind_is_not_restored(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(table_site, "_export_snapshot", lambda dump, _: dump.add_row("later/name", b"value"))
+    ReplicatedPool([tmp_path / "replica"]).close()
+    assert command("backup", "create", tmp_path / "backup", "--store", tmp_path / "replica") == 0
+    assert command("backup", "restore", tmp_path / "backup", "--store", f"sqlite:{tmp_path}/new") != 0
+    assert "'later/name', is of a later release" in capsys.readouterr().err
 
 
 def test_a_later_error_is_raised_as_its_nearest_known_class() -> None:

@@ -29,6 +29,7 @@ MAX_BATCH_ITEMS = 4096
 MAX_BATCH_POOL = 255
 """The maximum length of the pool's nickname in a batch: an error for each item may repeat it."""
 _MAX_TEXT = 4000
+_CALL_FIELDS = 4
 _MAX_HEADER = 128 * 1024
 _LARGE_ENVELOPE = 64 * 1024
 MAX_ITEMS = 3_000_100
@@ -176,7 +177,8 @@ def pack_call(op: int, pool: str | None, arguments: Any, route: list[Any] | None
 def unpack_call(envelope: bytes) -> Call:
     """Read a request. Raises InvalidRequest for one that a later release may send, and otherwise ProtocolError."""
     value = unpack(envelope)
-    if type(value) is not list or len(value) != 4 or type(value[0]) is not int:
+    if type(value) is not list or len(value) != _CALL_FIELDS or type(value[0]) is not int:
+        _refuse_further_fields(len(value) if type(value) is list else 0)
         raise ProtocolError("the other side sent a request that cannot be read")
     code, pool, route, arguments = value
     op = _OPS.get(code)
@@ -190,16 +192,22 @@ def unpack_call(envelope: bytes) -> Call:
     raise ProtocolError("the other side sent a route that cannot be read")
 
 
+def _refuse_further_fields(count: int) -> None:
+    if count > _CALL_FIELDS:
+        raise InvalidRequest.to("a node", f"it has {count} fields instead of {_CALL_FIELDS}")
+
+
 def unpack_header(envelope: bytes) -> tuple[Call, int]:
     """Read a request up to its arguments, and return it with their offset. Raises ProtocolError."""
     reader = msgpack.Unpacker(max_buffer_size=_MAX_HEADER)
     reader.feed(envelope[:_MAX_HEADER])
     try:
-        reader.read_array_header()
-        for _ in range(3):
+        fields = reader.read_array_header()
+        for _ in range(_CALL_FIELDS - 1):
             reader.skip()
     except (ValueError, msgpack.UnpackException) as error:
         raise ProtocolError("the other side sent a request whose pool or route cannot be read") from error
+    _refuse_further_fields(fields)
     return unpack_call(envelope[: reader.tell()] + pack(None)), reader.tell()
 
 
@@ -292,6 +300,7 @@ def arguments_of(op: Opcode, arguments: Any, buffers: Sequence[Buffer]) -> Any:
     if op is INVOKE and (type(arguments) is not dict or not _STR_ONLY.issuperset(map(type, arguments))):
         raise ProtocolError("the other side sent a service request that is not a map with string keys")
     if op is KEYS and arguments is not None and type(arguments) is not str:
+        _refuse_surplus(op, arguments, 1)
         raise ProtocolError("the other side sent a prefix that is not a string")
     if op is INVOKE or op is KEYS:
         return arguments

@@ -26,7 +26,7 @@ from laila.system import buffers
 from laila.system.name_rules import check_name
 
 log = logging.getLogger("laila.stores.replicated")
-_ADOPTED = b"a"
+ADOPTED = b"a"
 """The key that records the adoption. Its value has the names that no program has trusted yet, joined by slashes."""
 
 
@@ -48,13 +48,13 @@ def adopt_files(client: Client, directories: Sequence[Path], keys: StoreKeys) ->
     untrusted = [name for name in names if not _adopt(client, name, paths[name], keys)]
     if untrusted != waiting:
         batch = Batch()
-        batch.put(_ADOPTED, Value(["/".join(untrusted).encode()]))
+        batch.put(ADOPTED, Value(["/".join(untrusted).encode()]))
         client.commit(batch, frees_space=True)
 
 
 def waiting_names(client: Client) -> list[str] | None:
     """Return the names that no program has trusted yet, or [""]. Before the first adoption, return None."""
-    (row,) = client.get([_ADOPTED])
+    (row,) = client.get([ADOPTED])
     return None if row is None else bytes(row.value or b"").decode().split("/")
 
 

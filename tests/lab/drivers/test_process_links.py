@@ -240,6 +240,7 @@ def test_links_outlive_every_controller_and_end_with_the_run(home: Path) -> None
         assert driver.remove() == []
         assert driver.leftovers() == []
     assert processes_of(run.run_id) == []
+    os.waitpid(proxy, 0)  # `laila lab up` would have ended, and left that to init
     run.forget()
 
 
