@@ -107,7 +107,9 @@ class Server:
         """To the server and its children, which may have process groups of their own."""
         assert self.process is not None
         pid = self.process.pid
-        children = Path(f"/proc/{pid}/task/{pid}/children").read_text().split()
+        children = []
+        with contextlib.suppress(FileNotFoundError):  # macOS has no /proc
+            children = Path(f"/proc/{pid}/task/{pid}/children").read_text().split()
         for each in (pid, *map(int, children)):
             with contextlib.suppress(ProcessLookupError, FileNotFoundError):
                 os.kill(each, number)

@@ -89,7 +89,7 @@ def test_as_completed_follows_the_order_of_the_ends() -> None:
         next(standard.as_completed([Future()], 0.01))
 
 
-def test_every_kind_of_wait_hands_the_link_to_the_io_thread() -> None:
+def test_every_kind_of_wait_hands_the_link_to_the_io_thread_even_in_trio() -> None:
     """Else a request stays in its batch, and its answer unread, until the next patrol."""
 
     class Link:

@@ -36,6 +36,7 @@ def test_two_nodes_make_one_file_on_moosefs(tmp_path: Path, monkeypatch: pytest.
 
 
 @pytest.mark.disk
+@pytest.mark.linux
 def test_what_is_written_and_locked_is_synced_on_network_volumes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -86,6 +86,7 @@ def texts(store: SharedArtifactStore) -> list[str]:
 # -- flock ---------------------------------------------------------------------------------------------
 
 
+@pytest.mark.linux
 def test_a_stopped_holder_of_flock_keeps_its_lock(
     store: SharedArtifactStore, open_store: Open, tmp_path: Path
 ) -> None:
