@@ -45,6 +45,12 @@ def test_state_chooses_the_own_disk_among_several() -> None:
         compose_disks.plan(two, {"a": ("a", "/else")})
 
 
+def test_a_node_whose_state_is_in_memory_has_no_disk() -> None:
+    stateless = table(a="")
+    stateless["services"]["a"]["tmpfs"] = ["/run:size=64m"]
+    assert "a has no disk of its own" in compose_disks.plan(stateless, {"a": ("a", "/run/state")}).why
+
+
 @pytest.mark.parametrize(
     "volume", [{"external": True}, {"driver": "nfs"}, {"driver_opts": {"type": "tmpfs"}}]
 )

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from pathlib import PurePosixPath
 from typing import Any
 
 from laila.errors import BadConfig
@@ -39,12 +40,7 @@ def name_volumes(table: Table, service: str, of_image: Iterable[str], labels: Ma
     """Name the anonymous volumes of a service, and the paths that its image declares with VOLUME, in place."""
     settings = table["services"][service]
     mounts = settings["volumes"]
-    in_memory = settings.get("tmpfs") or ()
-    taken = {mount["target"].rstrip("/") for mount in mounts}
-    taken |= {
-        entry.partition(":")[0].rstrip("/")
-        for entry in ([in_memory] if isinstance(in_memory, str) else in_memory)
-    }
+    taken = {mount["target"].rstrip("/") for mount in mounts} | _in_memory(settings)
     # With `volumes_from`, another service may bring the path.
     for path in () if settings.get("volumes_from") else of_image:
         if path.rstrip("/") not in taken:
@@ -55,6 +51,14 @@ def name_volumes(table: Table, service: str, of_image: Iterable[str], labels: Ma
             table["volumes"][declared["source"]] = {"labels": dict(labels)}
 
 
+def _in_memory(settings: Table) -> set[str]:
+    """Return the paths at which a service mounts a tmpfs."""
+    entries = settings.get("tmpfs") or ()
+    paths = [entry.partition(":")[0] for entry in ([entries] if isinstance(entries, str) else entries)]
+    paths += [mount["target"] for mount in settings["volumes"] if mount["type"] == "tmpfs"]
+    return {path.rstrip("/") for path in paths}
+
+
 def plan(table: Table, nodes: Mapping[str, tuple[str, str]]) -> DiskPlan:
     """Plan the disks. `nodes` maps each service to its node and to its state directory, if the topology gives one.
 
@@ -63,7 +67,10 @@ def plan(table: Table, nodes: Mapping[str, tuple[str, str]]) -> DiskPlan:
     written = {service: _written(table, service) for service in table["services"]}
     disk_plan = DiskPlan()
     for service, (node, state) in nodes.items():
-        if state and all(volume["target"] != state for volume in table["services"][service]["volumes"]):
+        settings = table["services"][service]
+        is_mounted = any(volume["target"] == state for volume in settings["volumes"])
+        is_in_memory = any(PurePosixPath(state).is_relative_to(path) for path in _in_memory(settings))
+        if state and not (is_mounted or is_in_memory):
             raise BadConfig(
                 f"{service} mounts no volume at {state}; mount a named one there, or change `state`"
             )
