@@ -94,7 +94,8 @@ class Hold(ABC):
 
     Attributes:
         token: The fencing token. An exclusive hold has a greater token than all earlier holds of this lock. A shared
-            hold has the token of the last exclusive one.
+            hold has the token of the last exclusive one. With flock after a power loss, it may have an earlier one
+            until the next exclusive hold.
         shared: Whether the hold is shared.
         since: The time of acquisition in seconds since the epoch, by this machine's clock.
         purpose: The purpose that was passed to `acquire`.

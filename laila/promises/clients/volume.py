@@ -99,6 +99,8 @@ class LocksClient(ClientBase):
             self.ops = ("acquire", "release")
         self._shared: set[Path] = set()
         self._holds: dict[str, Hold] = {}
+        self._issued: set[str] = set()
+        """The locks that this program has held exclusively."""
         self.resources.callback(self._release_all)
         self._lock = threading.Lock()
 
@@ -113,7 +115,11 @@ class LocksClient(ClientBase):
             raise RequestRefused(str(error)) from error
         with self._lock:
             self._holds[key] = hold
-        return {"token": hold.token}
+            if not hold.shared:
+                self._issued.add(key)
+        # This program may be the first after a power loss, which takes back the token that flock's readers get.
+        is_promised = key in self._issued or self._service.kind != "flock"
+        return {"token": hold.token if is_promised else None}
 
     def release(self, request: Request, timeout: float) -> dict[str, Any]:
         """Release the lock. Raises RequestRefused if it had already been lost."""
