@@ -32,17 +32,11 @@ class TableGuard:
         """Return the highest version seen. Call it before reading the row, which then cannot be older by a race."""
         return self._seen.highest(name)
 
-    def accept(self, name: str, floor: HighWaterMark | None, artifact: Artifact) -> None:
+    def accept(self, name: str, floor: HighWaterMark | None, verified: Artifact | Version) -> None:
         """Record a verified version as seen. Raises RolledBack if it is below `floor`."""
-        self._accept(name, floor, HighWaterMark(artifact.sequence, artifact.root))
-
-    def accept_version(self, name: str, floor: HighWaterMark | None, version: Version) -> None:
-        """Like `accept`, for a version whose content was not read."""
-        self._accept(name, floor, HighWaterMark(version.sequence, version.root))
-
-    def _accept(self, name: str, floor: HighWaterMark | None, version: HighWaterMark) -> None:
         if self._table.info().detects_rollback:
             return
+        version = HighWaterMark(verified.sequence, verified.root)
         self._seen.require(name, floor, version, f"{self._table.location}#{name}", self.apply_restore_record)
         if version.sequence > 0 and self._seen.highest(name) != version:
             self.apply_restore_record()

@@ -113,7 +113,7 @@ class TableStore:
         if version is None:
             return self.load(name).version  # which also raises the reason, if anything is wrong
         if self._guard is not None:
-            self._guard.accept_version(name, floor, version)
+            self._guard.accept(name, floor, version)
         return version
 
     def history(self, name: str) -> tuple[Version, ...]:
