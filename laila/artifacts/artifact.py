@@ -557,26 +557,18 @@ class Artifact(SavedFile):
         items = map(contents.expanded, self._stored_items(decrypt))
         return list(map(contents.decoded, items) if decode else items)
 
-    def _stored_items(self, decrypt: bool = True) -> list[dict[str, Any]]:
+    def _stored_items(
+        self, decrypt: bool = True, describe: Callable[[int, PendingBlock], dict[str, Any]] = contents.item
+    ) -> list[dict[str, Any]]:
         items: list[dict[str, Any]] = []
         for block in self._items():
             if key_id_of(block) is None:
                 if not _marks_private(block):
-                    items.append(contents.item(len(items), block))
+                    items.append(describe(len(items), block))
             elif decrypt:
-                items.append(contents.item(len(items), self._own_key().decrypt(block, self.path or "")))
+                items.append(describe(len(items), self._own_key().decrypt(block, self.path or "")))
             else:
-                items.append(contents.item(len(items), block) | {"type": "encrypted"})
-        return items
-
-    def _previews(self) -> list[dict[str, Any]]:
-        """Return the `contents.preview` of each item. Nothing is decrypted."""
-        items: list[dict[str, Any]] = []
-        for block in self._items():
-            if key_id_of(block) is not None:
-                items.append(contents.preview(len(items), block) | {"type": "encrypted"})
-            elif not _marks_private(block):
-                items.append(contents.preview(len(items), block))
+                items.append(describe(len(items), block) | {"type": "encrypted"})
         return items
 
     def _items(self) -> Iterator[PendingBlock]:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from laila.artifacts import contents
 from laila.artifacts.artifact import Artifact
 from laila.artifacts.input_buffer import InputBuffer
 from laila.artifacts.trust import TrustSet
@@ -38,7 +39,7 @@ def file_bytes(artifact: Artifact) -> memoryview:
 
 def previews(artifact: Artifact) -> list[dict[str, Any]]:
     """Return the `contents.preview` of each item. Nothing is decrypted."""
-    return artifact._previews()
+    return artifact._stored_items(decrypt=False, describe=contents.preview)
 
 
 def detached(artifact: Artifact) -> Artifact:
