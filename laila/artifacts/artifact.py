@@ -891,11 +891,8 @@ class Artifact(SavedFile):
                 f"{before.name!r}, the current version of this artifact; to continue under another name, use copy()"
             )
         certificate = "" if signer is None or signer.certificate is None else signer.certificate.hex()
-        fields = version.name, version.sequence, version.parent, version.fence
         plain_files = version.plain_files or (() if before is None else before.plain_files)
-        return Version(
-            *fields, time.time(), certificate, tombstone=version.tombstone, plain_files=plain_files
-        )
+        return replace(version, at=time.time(), certificate_hex=certificate, plain_files=plain_files)
 
     def _adopt_written(self, written: ParsedFile, added: int, requested: Version | None) -> None:
         """Switch to the file that was just written. Like any other file, it is verified when it is used.

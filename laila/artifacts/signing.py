@@ -50,7 +50,7 @@ class Signer:
         BadName: `agent_id` is not valid.
     """
 
-    __slots__ = ("_certificate", "_key", "_keyring", "agent_id", "public_key", "sign_cached")
+    __slots__ = ("_certificate", "_key", "_keyring", "agent_id", "public_key")
 
     def __init__(
         self,
@@ -70,8 +70,6 @@ class Signer:
         self.agent_id = None if agent_id is None else check_agent_id(agent_id)
         self._certificate = certificate
         self._keyring: Keyring | None = None
-        self.sign_cached: Callable[[bytes], bytes] = functools.lru_cache(maxsize=8)(key.sign)
-        """Sign a short message that is signed repeatedly, and cache the signature."""
 
     @classmethod
     def of(
