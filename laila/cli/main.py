@@ -143,7 +143,9 @@ def make_parser(name: str | None) -> Parser:
         hint = nearest(name, COMMANDS, "see `laila --help`")
         raise UsageError(f"unknown command {name!r}; {hint}")
     if name is not None:
-        _load(name)(commands)
+        module, _, attribute = COMMANDS[name][0].rpartition(".")
+        add_command: Command = getattr(import_module(module), attribute)
+        add_command(commands)
     return parser
 
 
@@ -170,20 +172,6 @@ def _run(args: list[str], arguments: argparse.Namespace) -> int:
     if sys.stdout is not None:  # it may be closed, as after `>&-`
         sys.stdout.flush()
     return int(result or 0)
-
-
-def _load(name: str) -> Command:
-    module, _, attribute = COMMANDS[name][0].rpartition(".")
-    try:
-        loaded: Command = getattr(import_module(module), attribute)
-    except ModuleNotFoundError as error:
-        missing = error.name or "a module"
-        if name != "lab" or missing.startswith("laila.node"):
-            raise
-        raise BadConfig(
-            f"`laila lab` needs {missing}, which is not installed; run: pip install 'laila-kit[lab]'"
-        ) from error
-    return loaded
 
 
 @command(
