@@ -189,7 +189,7 @@ class _Restore:
 
     def write_artifacts(self) -> None:
         for name in self._unusable:
-            self._site.remove(name)
+            self._site.store.remove(name)
         # First, so that no reader finds an older version without the record. The target may have been lost and written
         # again, so even the next version of a name may be older than one that a reader has seen.
         if self._additions() or (self._on_conflict == "overwrite" and not all(self._artifacts.values())):
@@ -204,7 +204,7 @@ class _Restore:
                 if name in self._digests and self._tally.takes(self._artifacts.get(name), len(file)):
                     artifact = rows.verified(name, file, None)
                     if name in self._artifacts and name not in self._unusable:
-                        self._site.replace(name, artifact.copy())
+                        self._site.store.save(name, artifact.copy())
                     else:
                         new.append((name, artifact))
             self._site.add(new)

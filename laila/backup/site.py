@@ -12,6 +12,8 @@ from laila.backup.dump import Dump
 from laila.pools.base import Pool
 from laila.stores.keys import StoreKeys
 from laila.stores.rows import VersionSummary
+from laila.stores.shared import SharedArtifactStore
+from laila.stores.table_store import TableStore
 
 
 class UnfitNames(NamedTuple):
@@ -28,6 +30,7 @@ class Site(ABC):
         id: Hex digits that change when the site is lost and created again, and that differ for a copy of it.
         location: How messages refer to the site.
         keys: The default keys of this process. Another trust set would switch off `require_readable`.
+        store: Saves and removes artifacts as the site's programs do.
         pool: Where the entries are, unless the site has none, or they cannot be reached.
     """
 
@@ -35,6 +38,7 @@ class Site(ABC):
     location: str
     keys: StoreKeys
     logs: TaskLogs
+    store: TableStore | SharedArtifactStore
     pool: Pool | None = None
 
     @abstractmethod
@@ -79,14 +83,6 @@ class Site(ABC):
     @abstractmethod
     def add(self, artifacts: Sequence[tuple[str, Artifact]]) -> None:
         """Store the very files of these artifacts, except under names that exist."""
-
-    @abstractmethod
-    def replace(self, name: str, artifact: Artifact) -> None:
-        """Save a new artifact as the next version."""
-
-    @abstractmethod
-    def remove(self, name: str) -> None:
-        """Remove an artifact, even a damaged one."""
 
     @abstractmethod
     def add_removal(self, name: str, last: VersionSummary) -> None:

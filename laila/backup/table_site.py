@@ -70,7 +70,7 @@ class TableSite(Site):
         self._table = table
         self._trust = trust
         self._secret = secret
-        self._store = TableStore(table, rows.store_keys(table, None, trust, secret), _TIMEOUT)
+        self.store: TableStore = TableStore(table, rows.store_keys(table, None, trust, secret), _TIMEOUT)
 
     def exists(self) -> bool:
         return (
@@ -122,29 +122,23 @@ class TableSite(Site):
         return ApplicationSite(table, pool, self._trust, self._secret, self._entries_at)
 
     def names(self) -> list[str]:
-        return self._store.names()
+        return self.store.names()
 
     def read(self, name: str) -> Artifact:
-        return rows.verified(name, self._store.row(name).value, None)
+        return rows.verified(name, self.store.row(name).value, None)
 
     def certify(self, keys: Iterable[bytes], secrets: Sequence[str]) -> None:
         rows.add_certificates(self._table, keys, secrets)
 
     def allow_older_versions(self) -> None:
         if not self._table.info().detects_rollback:
-            OnPool(self._table, self._store.keys, cache_home(), 0, _TIMEOUT, "").restored()
+            OnPool(self._table, self.store.keys, cache_home(), 0, _TIMEOUT, "").restored()
 
     def add(self, artifacts: Sequence[tuple[str, Artifact]]) -> None:
         for name, artifact in artifacts:
             self._table.put(
                 key_of(name), None, storing.file_bytes(artifact), rows.summary_of(artifact, self.keys.signer)
             )
-
-    def replace(self, name: str, artifact: Artifact) -> None:
-        self._store.save(name, artifact)
-
-    def remove(self, name: str) -> None:
-        self._store.remove(name)
 
     def add_removal(self, name: str, last: VersionSummary) -> None:
         self._table.put(f"{rows.REMOVALS}/{name}", None, summary=last.packed())
@@ -177,7 +171,7 @@ class ReplicaSite(TableSite):
         table.location = joined_address(sorted(self._client.transport.listed))
         super().__init__(table, pool, trust, secret)
         directories = [Path(address) for address in self._client.transport.listed if not is_node(address)]
-        adopt_files(self._client, directories, self._store.keys)
+        adopt_files(self._client, directories, self.store.keys)
 
     def export(self, dump: Dump) -> None:
         dump.trust.learn(rows.certificates(self._table))

@@ -74,14 +74,16 @@ class VolumeSite(Site, Closable):
         self.logs = storage.logs
         volume = VolumeGuard(files.root, file_locks=locks is None, example="--locks redis://HOST")
         volume.admit()
-        self._store = SharedArtifactStore(path, trust=trust, secret=secret, locks=locks, cache_bytes=0)
+        self.store: SharedArtifactStore = SharedArtifactStore(
+            path, trust=trust, secret=secret, locks=locks, cache_bytes=0
+        )
         self._locks = StoreLocks(files, volume, locks, timeout=_TIMEOUT, node="")
         files.enable_writing(self.keys.signer, self._locks, storage.clock.refresh)
 
     def close(self) -> None:
         self._applications.close()
         self._locks.close()
-        self._store.close()
+        self.store.close()
 
     def exists(self) -> bool:
         return has_store(self._files.root)
@@ -108,7 +110,7 @@ class VolumeSite(Site, Closable):
             log = [record.data for record in self.logs.read(task_id)]
             dump.add_task(task_id, log, self.logs.public_result(task_id), application)
         for name in self.names():
-            dump.add_artifact(name, partial(self._store.load, name), application)
+            dump.add_artifact(name, partial(self.store.load, name), application)
         for name in names_in(self._metadata / "removed", SUFFIX):
             with contextlib.suppress(ArtifactError):  # the store ignores such a record too
                 tombstone = Artifact.load(self._files.removed(name), trust=dump.trust)
@@ -119,7 +121,7 @@ class VolumeSite(Site, Closable):
         self._files.require()  # an unmounted volume would look empty
 
     def names(self) -> list[str]:
-        return [name for name in self._store.names() if name != SUMMARY or not self._has_agents()]
+        return [name for name in self.store.names() if name != SUMMARY or not self._has_agents()]
 
     def unfit_names(self, artifacts: Collection[str], tasks: Iterable[str]) -> UnfitNames:
         tasks = list(tasks)
@@ -146,17 +148,11 @@ class VolumeSite(Site, Closable):
 
     def allow_older_versions(self) -> None:
         self._files.format.write()
-        self._store.restored()
+        self.store.restored()
 
     def add(self, artifacts: Sequence[tuple[str, Artifact]]) -> None:
         for name, artifact in artifacts:
             self._add_file(name, self._files.artifact(name), storing.file_bytes(artifact))
-
-    def replace(self, name: str, artifact: Artifact) -> None:
-        self._store.save(name, artifact)
-
-    def remove(self, name: str) -> None:
-        self._store.remove(name)
 
     def add_removal(self, name: str, last: VersionSummary) -> None:
         tombstone = create_maif(agent_id_of(name))
