@@ -8,7 +8,6 @@ import time
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
-from functools import partial
 from pathlib import Path
 
 from laila.errors import BadConfig, LabError
@@ -74,22 +73,12 @@ class CommandHarness:
 
     Args:
         plan: The times and the schedule, with `trial=False`.
-        argv: The command.
-        source: The file of the topology, for the lines that replay a finding.
 
     Raises:
         BadConfig: The options ask for several copies.
     """
 
-    def __init__(
-        self,
-        lab: LabController,
-        plan: Plan,
-        options: CampaignOptions,
-        argv: Sequence[str],
-        source: str,
-        scope: Scope | None = None,
-    ) -> None:
+    def __init__(self, lab: LabController, plan: Plan, options: CampaignOptions, scope: Scope) -> None:
         if (options.copies or 1) > 1:
             raise BadConfig(
                 "a command runs on one copy of the system, because only one can have its ports; use --shard"
@@ -97,17 +86,15 @@ class CommandHarness:
         self._lab = lab
         self._plan = plan
         self._options = options
-        self._argv = tuple(argv)
-        self._source = source
-        self._scope = scope or Scope(strict=lab.topology.strict)
+        self._scope = scope
         self._in_process: InProcessSearch | None = None
         self._races: EndToEndSearch | None = None
         self._is_observed = False
 
     @property
     def names(self) -> tuple[str, Sequence[str]]:
-        system = Path(self._source).stem + ("-races" if self._options.only_races else "")
-        return self._scope.names(system, self._argv)
+        system = Path(self._scope.source).stem + ("-races" if self._options.only_races else "")
+        return self._scope.names(system)
 
     def open(self, ledger: Ledger) -> Copies:
         lab = self._lab
@@ -115,7 +102,11 @@ class CommandHarness:
         self._ledger = ledger
         ledger.limit.deadline = math.inf  # the time is that of the search alone
         self._learning = Learning(
-            lab, self._argv, ledger.directory / "logs", ledger.limit, shows_values=self._scope.shows_values
+            lab,
+            self._scope.argv,
+            ledger.directory / "logs",
+            ledger.limit,
+            shows_values=self._scope.shows_values,
         )
         options = replace(lab.options, directory=directory, name="trial", seed=lab.seed)
         self._trials = CommandTrials(self._learning, self._plan, options, ledger.meanwhile)
@@ -129,7 +120,7 @@ class CommandHarness:
         suite = learning.suite
         ledger.agenda.patterns = sorted(learning.setting.patterns)
         if DUPLICATE not in self._lab.topology.excluded_faults:
-            self._races = EndToEndSearch(self._trials, ledger, self._scope, partial(self._line, "races"))
+            self._races = EndToEndSearch(self._trials, ledger, self._scope)
             ledger.agenda.may_grow = learning.launcher.has_application
         faults = (
             None
@@ -156,7 +147,7 @@ class CommandHarness:
         self._learning.recorder.keeps_history = False
         if not (self._races and self._learning.launcher.has_application):
             return summary
-        search = InProcessSearch(self._ledger, context.progress, self._scope, partial(self._line, "races"))
+        search = InProcessSearch(self._ledger, context.progress, self._scope)
         self._in_process = search  # the report of an interrupted search needs it too
         self._race_in_process(search)
         if search.has_requests:
@@ -226,7 +217,4 @@ class CommandHarness:
         options = ["--faults", format_schedule(attempt.schedule)]
         options += ["--test", attempt.outcome.test] if attempt.outcome.test else []
         options += [] if attempt.plan.settle is None else ["--settle", f"{attempt.plan.settle:g}"]
-        return self._line("check", options)
-
-    def _line(self, command: str, options: Sequence[str]) -> str:
-        return self._scope.command_line(command, self._source, self._argv, options)
+        return self._scope.command_line("check", options)

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from contextlib import closing
-from functools import partial
 from pathlib import Path
 
 from laila.errors import LabError
@@ -37,37 +36,30 @@ class StandaloneSearch:
     """Runs a test command on this machine, and races the requests that it sends to an application in its process.
 
     Args:
-        argv: The command.
         run_options: The output directory, and the command that repeats the search.
         known: The keys of accepted findings, each with the reason.
     """
 
     def __init__(
         self,
-        argv: Sequence[str],
         options: CampaignOptions,
         run_options: RunOptions,
         scope: Scope,
         known: Mapping[str, str],
         progress: ProgressDisplay,
     ) -> None:
-        self._argv = argv
         self._scope = scope
         self._progress = progress
         self._command = run_options.command
         self._run_id = new_run_id()
         out = run_options.directory
-        agenda = Agenda(
-            out, file_name(*scope.names(NAME, argv)), options.part, only_changed=options.only_changed
-        )
+        agenda = Agenda(out, file_name(*scope.names(NAME)), options.part, only_changed=options.only_changed)
         agenda.load()
         directory = run_folder.make(out, f"{self._run_id}-races")
         self._ledger = Ledger(
             options, directory, agenda, Coverage(agenda), Failures(known, only_damage=options.only_damage)
         )
-        self._search = InProcessSearch(
-            self._ledger, progress, scope, partial(scope.command_line, "races", "", argv)
-        )
+        self._search = InProcessSearch(self._ledger, progress, scope)
         self._log = directory / "logs" / "command.log"
         self._code = 0
 
@@ -128,7 +120,7 @@ class StandaloneSearch:
         return self._search.tally.summary
 
     def _run_command(self, environment: Mapping[str, str]) -> int:
-        with closing(CommandProcess(self._argv, environment, self._log)) as process:
+        with closing(CommandProcess(self._scope.argv, environment, self._log)) as process:
             try:
                 return process.wait()
             except KeyboardInterrupt:

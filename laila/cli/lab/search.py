@@ -66,12 +66,19 @@ def _race(arguments: RacesArguments) -> RunResult:
         )
     arguments.validate()
     options = replace(_campaign_options(arguments), only_races=True)
-    scope = Scope(arguments.request, arguments.test, tuple(arguments.strict), arguments.values)
+    scope = Scope(
+        command,
+        arguments.topology,
+        arguments.request,
+        arguments.test,
+        tuple(arguments.strict),
+        arguments.values,
+    )
     run_options = RunOptions(directory=arguments.out, command=arguments.command_line())
     if not arguments.topology:
         known = _accepted(arguments)
         with running(arguments, shlex.join(command)) as display:
-            return StandaloneSearch(command, options, run_options, scope, known, display).run()
+            return StandaloneSearch(options, run_options, scope, known, display).run()
     nodes = NodeArguments(topology=arguments.topology)
     topology = _with_known_findings(arguments, load_topology(nodes))
     choice = choose_driver(nodes, topology)
@@ -82,8 +89,7 @@ def _race(arguments: RacesArguments) -> RunResult:
         running(arguments, describe_nodes(nodes, topology, choice)) as display,
         LabController(topology, replace(run_options, driver=choice), display) as lab,
     ):
-        harness = CommandHarness(lab, plan, options, command, arguments.topology, scope)
-        return Campaign(lab, plan, options, harness).run()
+        return Campaign(lab, plan, options, CommandHarness(lab, plan, options, scope)).run()
 
 
 def _run_campaign(arguments: CampaignArguments) -> RunResult:
@@ -97,12 +103,12 @@ def _run_campaign(arguments: CampaignArguments) -> RunResult:
     )
     choice = choose_driver(arguments, topology)
     topology = prepare_topology(arguments, topology) if command else prepare_for_campaign(topology)
-    scope = Scope(strict=topology.strict, shows_values=arguments.values)
+    scope = Scope(command, arguments.topology, strict=topology.strict, shows_values=arguments.values)
     with (
         running(arguments, describe_nodes(arguments, topology, choice)) as display,
         LabController(topology, trial_options(arguments, choice), display) as lab,
     ):
-        harness = CommandHarness(lab, plan, options, command, arguments.topology, scope) if command else None
+        harness = CommandHarness(lab, plan, options, scope) if command else None
         return Campaign(lab, plan, options, harness).run()
 
 

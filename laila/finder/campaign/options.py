@@ -64,15 +64,18 @@ class CampaignOptions:
 
 @dataclass(frozen=True, slots=True)
 class Scope:
-    """The options that only a campaign with a test command has.
+    """A test command, and the options that only its campaigns have.
 
     Attributes:
+        source: The file of the topology, if there is one.
         requests: If any are given, only the races among requests with these names are tried.
         test: If given, only the requests of this test are raced.
         strict: The keys of the suspicions that count as violations.
         shows_values: Whether findings and saved recordings have the values of rows.
     """
 
+    argv: Sequence[str]
+    source: str
     requests: Sequence[str] = ()
     test: str = ""
     strict: tuple[str, ...] = ()
@@ -89,13 +92,14 @@ class Scope:
                 return f"the tests send no {noun} {wanted}; they send {', '.join(sorted(sent)) or 'none'}"
         return ""
 
-    def names(self, system: str, argv: Sequence[str]) -> tuple[str, Sequence[str]]:
+    def names(self, system: str) -> tuple[str, Sequence[str]]:
         """Return `Harness.names`, without absolute paths, because those may differ in another job in CI."""
-        words = (Path(word).name if word.startswith("/") else word for word in argv)
+        words = (Path(word).name if word.startswith("/") else word for word in self.argv)
         stem = "-".join(filter(None, (system, self.test and fingerprint(self.test), *self.requests)))
         return stem, [" ".join(words)]
 
-    def command_line(self, action: str, source: str, argv: Sequence[str], options: Sequence[str]) -> str:
-        """Return the command that repeats a finding. `source` is the file of the topology, if there is one."""
+    def command_line(self, action: str, options: Sequence[str]) -> str:
+        """Return the command that repeats a finding."""
         strict = [word for key in self.strict for word in ("--strict", key)]
-        return shlex.join(["laila", "lab", action, *filter(None, [source]), *options, *strict, "--", *argv])
+        source = [self.source] if self.source else []
+        return shlex.join(["laila", "lab", action, *source, *options, *strict, "--", *self.argv])

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from operator import attrgetter
 
 from laila.finder.campaign.harness import Ledger
+from laila.finder.campaign.options import Scope
 from laila.finder.effects.causes import is_class
 from laila.finder.effects.findings import Finding, Key, Mistake
 from laila.finder.races.experiment import Result
@@ -15,8 +16,6 @@ from laila.finder.races.remedies import remedy_for
 from laila.finder.races.reporting import report_race
 from laila.lab.report.finding import ReportedFinding
 
-ReplayLine = Callable[[Sequence[str]], str]
-"""Returns the command `laila lab races` with further options."""
 _OF_INSERTS = Mistake.DUPLICATE_ROW, Mistake.DUPLICATE_VALUE, Mistake.UNHANDLED_CONFLICT
 
 
@@ -72,9 +71,9 @@ class Sighting:
 class Findings:
     """Collects the sightings of one search, and reports one finding for each cause."""
 
-    def __init__(self, ledger: Ledger, replay_line: ReplayLine) -> None:
+    def __init__(self, ledger: Ledger, scope: Scope) -> None:
         self._ledger = ledger
-        self._replay_line = replay_line
+        self._scope = scope
         self._sightings: list[Sighting] = []
         self._announced: set[Key] = set()
         self._published: list[ReportedFinding] = []
@@ -115,7 +114,7 @@ class Findings:
         options += [word for key in sorted(self._keys_near(best) - keys) for word in ("--accept", str(key))]
         found_after = min(each.seconds for each in sightings)
         return replace(
-            report_race(best.result, self._ledger, self._replay_line(options), found_after),
+            report_race(best.result, self._ledger, self._scope.command_line("races", options), found_after),
             test=best.test,
             other_requests=tuple(sorted({each.name for each in sightings} - {best.name})),
             other_keys=tuple(map(str, sorted(needed_keys(sightings) - {best.finding.key}))),

@@ -8,8 +8,9 @@ from collections.abc import Sequence
 
 from laila.finder.campaign.candidates import Candidate
 from laila.finder.campaign.harness import Ledger
+from laila.finder.campaign.options import Scope
 from laila.finder.races.experiment import Experiment
-from laila.finder.races.findings import Findings, ReplayLine, Sighting
+from laila.finder.races.findings import Findings, Sighting
 from laila.finder.races.own_writes import OwnWrites, Reach
 from laila.finder.races.pairs import Footprint
 from laila.lab.run.progress import ProgressDisplay
@@ -27,16 +28,17 @@ class Tally:
         unjudged: The effects and the overlaps that could not be judged, each with the reason.
     """
 
-    def __init__(self, ledger: Ledger, progress: ProgressDisplay, replay_line: ReplayLine) -> None:
+    def __init__(self, ledger: Ledger, progress: ProgressDisplay, scope: Scope) -> None:
         self._ledger = ledger
         self._progress = progress
+        self._scope = scope
         self._completed: set[str] = set()
         self._failed: set[str] = set()
         self._untried: dict[str, tuple[str, str]] = {}
         self._reaches: dict[str, dict[str, tuple[Footprint, Reach]]] = defaultdict(dict)
         self._runs = 0
+        self._findings = Findings(ledger, scope)
         self.own_writes = OwnWrites()
-        self.findings = Findings(ledger, replay_line)
         self.raced: set[str] = set()
         self.unjudged: dict[str, None] = {}
 
@@ -59,7 +61,7 @@ class Tally:
         for result in experiment.results.values():
             if not result.finding.doubt:
                 self._failed.add(str(candidate))
-            if title := self.findings.add(Sighting(result, names, test or "", library, coverage.seconds)):
+            if title := self._findings.add(Sighting(result, names, test or "", library, coverage.seconds)):
                 self._progress.print(f"after {coverage.seconds:.0f} s: {title}")
 
     def note_raced(self, name: str, candidate: Candidate) -> None:
@@ -78,8 +80,11 @@ class Tally:
         is_open = self.has_failed(candidate) or str(candidate) in self._untried
         self._ledger.agenda.finish(candidate, passed=not is_open)
 
-    def discount_incidental_races(self) -> None:
-        """Take back each route whose own write none of its races has reached. Call this after the last race."""
+    def conclude(self) -> None:
+        """Publish the findings, and take back each route whose own write none of its races has reached."""
+        self._findings.publish()
+        if self._scope.requests:  # the user may be asking for the race of a middleware
+            return
         for name in sorted(self.raced & self._reaches.keys()):
             races = [race for candidate, race in self._reaches[name].items() if candidate in self._completed]
             reasons = [self.own_writes.why_not_raced(*race) for race in races]
@@ -108,6 +113,6 @@ class Tally:
 
     @property
     def summary(self) -> str:
-        """The detail of the search's step, once the findings are published."""
+        """The detail of the search's step, after `conclude`."""
         found = quantity(len(self._ledger.failures.unexpected_races), "violation")
         return f"{found} in {quantity(self._runs, 'trial')}"

@@ -21,7 +21,6 @@ from laila.finder.races.end_to_end.replicas import Delivery, NeedsItsReplica, Re
 from laila.finder.races.end_to_end.rerun import DUPLICATE, RerunStage
 from laila.finder.races.end_to_end.rewind import NeedsEarlierResult, Rewinder, RewindStage
 from laila.finder.races.experiment import ChangesNothing, Experiment, Impossible, Stage, Unfaithful
-from laila.finder.races.findings import ReplayLine
 from laila.finder.races.tally import Tally
 from laila.finder.suite.trials import CommandTrials
 from laila.lab.faults.base import Miss
@@ -47,13 +46,7 @@ class EndToEndSearch:
         BadConfig: The command does not send one of the requests of the scope.
     """
 
-    def __init__(
-        self,
-        trials: CommandTrials,
-        ledger: Ledger,
-        scope: Scope,
-        replay_line: ReplayLine,
-    ) -> None:
+    def __init__(self, trials: CommandTrials, ledger: Ledger, scope: Scope) -> None:
         self._trials = trials
         self._learning = trials.learning
         self._ledger = ledger
@@ -70,7 +63,7 @@ class EndToEndSearch:
         self._without_effect = dict.fromkeys(self._plan.without_effect)
         self._slow: dict[RecordedRace, str] = {}
         """The races whose test must run again, each with the reason."""
-        self._tally = Tally(ledger, self._learning.launcher.lab.progress, replay_line)
+        self._tally = Tally(ledger, self._learning.launcher.lab.progress, scope)
         self._is_selection = bool(scope.requests)
         self._replicas = Replicas(services_of(self._learning.launcher.lab.topology))
         self._on_one_replica: dict[str, str] = {}
@@ -114,9 +107,7 @@ class EndToEndSearch:
             self._try_all()
         finally:
             run_folder.save_logs(self._ledger.directory, self._learning.launcher.lab.driver)
-            self._tally.findings.publish()
-            if not self._is_selection:  # the user may be asking for the race of a middleware
-                self._tally.discount_incidental_races()
+            self._tally.conclude()
         return self._tally.summary
 
     def _try_all(self) -> None:

@@ -27,7 +27,6 @@ from laila.finder.races.experiment import (
     Schedule,
     Unfaithful,
 )
-from laila.finder.races.findings import ReplayLine
 from laila.finder.races.in_process import messages
 from laila.finder.races.in_process.agents import AgentGone, Link, ProcessCopy, listening
 from laila.finder.races.in_process.calls import TestRequest, route_name
@@ -70,13 +69,11 @@ class InProcessSearch:
         print(search.tally.summary, search.errors)
     """
 
-    def __init__(
-        self, ledger: Ledger, progress: ProgressDisplay, scope: Scope, replay_line: ReplayLine
-    ) -> None:
+    def __init__(self, ledger: Ledger, progress: ProgressDisplay, scope: Scope) -> None:
         self._ledger = ledger
         self._progress = progress
         self._scope = scope
-        self.tally = Tally(ledger, progress, replay_line)
+        self.tally = Tally(ledger, progress, scope)
         self._planner = Planner()
         self._routes = Routes(self.tally)
         self._shadows = Shadows(min(_MAX_SHADOWS, os.cpu_count() or 1))
@@ -107,9 +104,7 @@ class InProcessSearch:
                     with uninterruptible():
                         self.stop()
         finally:
-            self.tally.findings.publish()
-            if not self._scope.requests:  # the user may be asking for the race of a middleware
-                self.tally.discount_incidental_races()
+            self.tally.conclude()
             self._ledger.coverage.routes = self._routes.details() if self.has_requests else {}
 
     @property
