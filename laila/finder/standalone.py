@@ -54,7 +54,6 @@ class StandaloneSearch:
         self._run_id = new_run_id()
         out = run_options.directory
         agenda = Agenda(out, file_name(*scope.names(NAME)), options.part, only_changed=options.only_changed)
-        agenda.load()
         directory = run_folder.make(out, f"{self._run_id}-races")
         self._ledger = Ledger(
             options, directory, agenda, Coverage(agenda), Failures(known, only_damage=options.only_damage)

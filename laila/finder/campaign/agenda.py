@@ -36,7 +36,7 @@ class Agenda:
     """The candidates of one shard, and a file that lists those that have passed.
 
     Once all have been tried, the file becomes the record of a complete campaign. With `only_changed`, the candidates
-    that have passed in that record are not tried again.
+    that have passed in that record are not tried again. Raises LabError if a file cannot be read.
 
     Attributes:
         patterns: For a command, the names of the calls with a varying word; None until they have been learned.
@@ -68,12 +68,10 @@ class Agenda:
         self._passed: set[str] = set()
         self._discovered: list[Candidate] = []
         self.may_grow = False
+        self._load()
 
     def begin(self, systematic: Iterable[Candidate]) -> None:
-        """Plan this shard's part of the single faults, and what earlier campaigns have left. Raises LabError."""
-        patterns = self.patterns
-        self.load()
-        self.patterns = self.patterns if patterns is None else patterns
+        """Plan this shard's part of the single faults, and what earlier campaigns have left."""
         self._plan((candidate for candidate in systematic if self._is_own(str(candidate))), self._singles)
         self._plan(self._discovered, self._suggested)
         self.inherited = len(self._tried)
@@ -190,7 +188,7 @@ class Agenda:
                 queue.append(candidate)
             self.planned[str(candidate)] = candidate
 
-    def load(self) -> None:
+    def _load(self) -> None:
         """Read what earlier campaigns have left. Raises LabError."""
         for path in (self._record, self.path):
             try:

@@ -96,7 +96,6 @@ class Campaign:
             )
         self._saved = SavedSchedules(lab.options.directory, name)
         self._agenda = Agenda(lab.options.directory, name, options.part, only_changed=options.only_changed)
-        self._agenda.load()
         self._coverage = Coverage(self._agenda)
         self.failures = Failures(lab.topology.known_failures, lab.topology, only_damage=options.only_damage)
         self._lock = threading.Lock()
