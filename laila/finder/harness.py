@@ -143,7 +143,7 @@ class CommandHarness:
         return [Step("races", "race the writing requests", self._race, vital=True)]
 
     def _race(self, context: StepContext) -> str:
-        summary = self._races.run(context) if self._races else f"the topology excludes {DUPLICATE}"
+        summary = self._races.run() if self._races else f"the topology excludes {DUPLICATE}"
         self._learning.recorder.keeps_history = False
         if not (self._races and self._learning.launcher.has_application):
             return summary

@@ -101,7 +101,7 @@ class Campaign:
         self._lock = threading.Lock()
         """Guards the saved schedules, the agenda, the coverage and the failures while copies work."""
         self._running = 0
-        self._search_context: StepContext | None = None
+        self._is_searching = False
         self._planned_for: Sequence[str] = ()
         self._observation = Observation("")
         self._reported = 0.0
@@ -127,6 +127,7 @@ class Campaign:
             closing(open_context(lab.driver, history, lab.progress, lab.seed)) as context,
             closing(self._copies),
         ):
+            self._history = history
             self._coverage.started = history.started
             runner = StepRunner(context)
             runner.run(self._steps())
@@ -182,12 +183,12 @@ class Campaign:
 
         def work(trials: Trials) -> None:
             while not self._copies.stopping.is_set() and (entry := next(saved, None)) is not None:
-                self._try(context, trials, entry[0], aim=entry[1])
+                self._try(trials, entry[0], aim=entry[1])
             if trials is self._copies.first:
-                self._try_as_written(context)
+                self._try_as_written()
             while candidate := self._next_systematic():
                 with self._unless_obsolete(candidate):
-                    self._try_systematic(context, trials, candidates, candidate)
+                    self._try_systematic(trials, candidates, candidate)
             while (
                 math.isfinite(self._options.seconds)
                 and not self._options.only_changed
@@ -199,12 +200,12 @@ class Campaign:
                 if candidate is None:
                     break
                 with self._unless_obsolete(candidate):
-                    self._try(context, trials, (candidate.turn,), candidate)
+                    self._try(trials, (candidate.turn,), candidate)
 
-        self._search_context = context
+        self._is_searching = True
         with suppress(OutOfTime):
             self._copies.each(work)
-        self._search_context = None
+        self._is_searching = False
         self._ledger.limit.deadline = math.inf
         if problems := self._copies.problems:
             context.progress.print(f"only {self._copies.count} of the copies could be used: {problems[0]}")
@@ -212,18 +213,17 @@ class Campaign:
         return quantity(found, "violation") if found else "no rule was violated"
 
     def _meanwhile(self) -> bool:
-        context = self._search_context
         candidates = self._observation.faults
-        if not (context and candidates and self._has_time()) or not (
-            candidate := self._agenda.take_without_stop()
-        ):
+        if not (self._is_searching and candidates and self._has_time()):
+            return False
+        if (candidate := self._agenda.take_without_stop()) is None:
             return False
         if self._coverage.skips(candidate):
             self._agenda.finish(candidate, passed=True)
             return True
         self._running += 1
         with self._unless_obsolete(candidate):
-            self._try_systematic(context, self._copies.first, candidates, candidate)
+            self._try_systematic(self._copies.first, candidates, candidate)
         return True
 
     def _has_time(self) -> bool:
@@ -239,13 +239,13 @@ class Campaign:
             else:
                 yield schedule, candidates.aim_at(test)
 
-    def _try_as_written(self, context: StepContext) -> None:
+    def _try_as_written(self) -> None:
         if (requested := self._resolved.schedule() or ()) or self._plan.seconds:
-            context.set_status("the trial as it is written")
+            self._lab.progress.set_status("the trial as it is written")
             attempt = self._copies.first.as_written(requested)
             with self._lock:
                 self._coverage.add(attempt, required=True)
-                self._note(context, attempt, ())
+                self._note(attempt, ())
 
     def _next_systematic(self) -> Candidate | None:
         """Return the next candidate. A trial on another copy may still suggest more, so it is waited for."""
@@ -270,14 +270,12 @@ class Campaign:
             with self._lock:
                 self._agenda.finish(candidate, passed=True)
 
-    def _try_systematic(
-        self, context: StepContext, trials: Trials, candidates: Candidates, planned: Candidate
-    ) -> None:
+    def _try_systematic(self, trials: Trials, candidates: Candidates, planned: Candidate) -> None:
         try:
             with self._lock:
                 variants = candidates.variants(planned)
             for variant in variants:
-                attempt = self._try(context, trials, (variant.turn,), variant)
+                attempt = self._try(trials, (variant.turn,), variant)
                 if attempt.violated or not attempt.missed:
                     break
             with self._lock:
@@ -296,36 +294,31 @@ class Campaign:
                 self._running -= 1
 
     def _try(
-        self,
-        context: StepContext,
-        trials: Trials,
-        schedule: Schedule,
-        candidate: Candidate | None = None,
-        aim: Aim | None = None,
+        self, trials: Trials, schedule: Schedule, candidate: Candidate | None = None, aim: Aim | None = None
     ) -> Attempt:
         """Run a trial, and once more if that may give it a verdict."""
         for is_last in (False, True):
-            context.set_status(f"trial {self._coverage.trials + 1}: {format_schedule(schedule)}")
+            self._lab.progress.set_status(f"trial {self._coverage.trials + 1}: {format_schedule(schedule)}")
             attempt = trials.search(schedule, candidate.aim if candidate else aim)
             repeats = attempt.repeatable and not is_last
             with self._lock:
                 self._coverage.add(attempt, candidate, repeats=repeats)
-                self._note(context, attempt, trials.survived)
+                self._note(attempt, trials.survived)
             if not repeats:
                 break
         return attempt
 
-    def _note(self, context: StepContext, attempt: Attempt, earlier: Schedule) -> None:
-        now = context.history.now()
+    def _note(self, attempt: Attempt, earlier: Schedule) -> None:
+        now = self._history.now()
         self._coverage.seconds = now
         for failure in self.failures.add(attempt, earlier):
             failure.found_after = now
-            context.progress.print(f"after {now:.0f} s: {failure.headline}")
+            self._lab.progress.print(f"after {now:.0f} s: {failure.headline}")
             if attempt.schedule and not failure.accepted:
                 self._saved.add(_saved_form(attempt))  # now, in case the campaign is interrupted
         if now >= self._reported + _STATUS_INTERVAL:
             self._reported = now
-            context.progress.print(f"after {now:.0f} s: {self._coverage.sentence()}")
+            self._lab.progress.print(f"after {now:.0f} s: {self._coverage.sentence()}")
 
     # -- afterwards
 

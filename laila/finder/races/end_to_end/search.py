@@ -27,7 +27,6 @@ from laila.lab.faults.base import Miss
 from laila.lab.remote.calls import Pin
 from laila.lab.remote.protocols.base import as_pattern
 from laila.lab.report import run_folder
-from laila.lab.run.steps import StepContext
 
 S = TypeVar("S", bound=Stage)
 _MAX_ROWS = 2000
@@ -63,9 +62,9 @@ class EndToEndSearch:
         self._without_effect = dict.fromkeys(self._plan.without_effect)
         self._slow: dict[RecordedRace, str] = {}
         """The races whose test must run again, each with the reason."""
-        self._tally = Tally(ledger, self._learning.launcher.lab.progress, scope)
+        self._tally = Tally(ledger, self._trials.lab.progress, scope)
         self._is_selection = bool(scope.requests)
-        self._replicas = Replicas(services_of(self._learning.launcher.lab.topology))
+        self._replicas = Replicas(services_of(self._trials.lab.topology))
         self._on_one_replica: dict[str, str] = {}
         """The names of the races whose two requests may have reached the same replica, each with the reason."""
         for footprint in self._plan.footprints:
@@ -100,13 +99,12 @@ class EndToEndSearch:
             remarks.append(f"Not raced, because they change nothing: {', '.join(self._without_effect)}.")
         return remarks
 
-    def run(self, context: StepContext) -> str:
+    def run(self) -> str:
         """Try the races that are open, and return a summary. The ledger gets the findings even after an interrupt."""
-        self._context = context
         try:
             self._try_all()
         finally:
-            run_folder.save_logs(self._ledger.directory, self._learning.launcher.lab.driver)
+            run_folder.save_logs(self._ledger.directory, self._trials.lab.driver)
             self._tally.conclude()
         return self._tally.summary
 
@@ -140,7 +138,7 @@ class EndToEndSearch:
         learning.may_have_stale_state = True
         try:
             with (
-                learning.launcher.lab.interception.recording(everything=True),
+                self._trials.lab.interception.recording(everything=True),
                 learning.recorder.rows.gated(at_writes=False),
             ):
                 rewinder = Rewinder(
@@ -219,7 +217,7 @@ class EndToEndSearch:
         elif not request.call.copyable:
             self._note_untried(race, Miss.UNCOPYABLE)
         else:
-            self._context.progress.print(f"{race}: {why}, so its test runs again for each trial")
+            self._trials.lab.progress.print(f"{race}: {why}, so its test runs again for each trial")
             others = self._replicas.beside(entry.target)
             with (
                 self._learning.pinned(Pin(entry.source, entry.port, entry.target, others))
@@ -268,7 +266,9 @@ class EndToEndSearch:
 
     def _try(self, race: RecordedRace, stage: Stage) -> None:
         """Run the experiment. If its stage turns out to be unfaithful, its findings are void."""
-        self._context.set_status(f"race {self._ledger.coverage.races + 1} of {len(self._candidates)}: {race}")
+        self._trials.lab.progress.set_status(
+            f"race {self._ledger.coverage.races + 1} of {len(self._candidates)}: {race}"
+        )
         experiment = Experiment(stage)
         try:
             if race.inserts:
