@@ -7,13 +7,14 @@ That is a guess from the traffic: nothing in the system is instrumented.
 from __future__ import annotations
 
 import json
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any
 
 from laila.finder.campaign.attempt import Attempt
 from laila.lab.remote.calls import Call
 from laila.lab.remote.recording import ids_in
+from laila.system.grouping import grouped
 
 MAX_CALLS = 14
 _MAX_REPEATS = 3
@@ -155,10 +156,9 @@ class _Relations:
 
 def _by_id(calls: Sequence[Call], nodes: Collection[str]) -> Iterable[list[Call]]:
     """Group the calls that share a rare id. Replies to a test are left out, because they may list all ids."""
-    users: dict[int, list[Call]] = defaultdict(list)
-    for call in calls:
-        for id in {*call.ids, *(call.reply_ids if call.source in nodes else ())}:
-            users[id].append(call)
+    users = grouped(
+        (id, call) for call in calls for id in {*call.ids, *(call.reply_ids if call.source in nodes else ())}
+    )
     for group in users.values():
         repeats = max(Counter((call.link, _label(call)) for call in group).values())
         if repeats <= _MAX_REPEATS and sum(call.source not in nodes for call in group) <= 1:
@@ -166,11 +166,11 @@ def _by_id(calls: Sequence[Call], nodes: Collection[str]) -> Iterable[list[Call]
 
 
 def _by_nesting(calls: Sequence[Call]) -> Iterable[list[Call]]:
-    served: dict[str, list[Call]] = defaultdict(list)
+    served = grouped((call.target, call) for call in calls)
     for call in calls:
-        served[call.target].append(call)
-    for call in calls:
-        parents = [parent for parent in served[call.source] if parent.start <= call.start <= parent.end]
+        parents = [
+            parent for parent in served.get(call.source, ()) if parent.start <= call.start <= parent.end
+        ]
         if len(parents) == 1:
             yield [call, *parents]
 
