@@ -27,12 +27,12 @@ class Shrinker:
 
     Args:
         replay: Runs a schedule on fresh state, and returns whether it violates the same rule.
-        has_time: Whether the budget allows a replay of this schedule.
+        has_time: Whether the budget allows another replay.
         narrowed: Yields the schedule with faults that are aimed more precisely.
     """
 
     replay: Callable[[Schedule], bool]
-    has_time: Callable[[Schedule], bool]
+    has_time: Callable[[], bool]
     narrowed: Callable[[Schedule], Iterable[Schedule]] = lambda schedule: ()
     _outcomes: dict[str, list[bool]] = field(default_factory=dict)
 
@@ -50,7 +50,7 @@ class Shrinker:
         while (smaller := next(filter(self._fails, self._reductions(best)), None)) is not None:
             best = smaller
         outcomes = self.outcomes(best)
-        while len(outcomes) < CONFIRMATIONS and self.has_time(best):
+        while len(outcomes) < CONFIRMATIONS and self.has_time():
             outcomes.append(self.replay(best))
         # Trials without faults have passed before, so only a failure that comes and goes can be a plain race.
         return () if not all(outcomes) and self._fails(()) else best
@@ -65,11 +65,7 @@ class Shrinker:
 
     def _fails(self, schedule: Schedule, attempts: int | None = None) -> bool:
         outcomes = self.outcomes(schedule)
-        while (
-            not any(outcomes)
-            and len(outcomes) < min(ATTEMPTS, attempts or ATTEMPTS)
-            and self.has_time(schedule)
-        ):
+        while not any(outcomes) and len(outcomes) < min(ATTEMPTS, attempts or ATTEMPTS) and self.has_time():
             outcomes.append(self.replay(schedule))
         return any(outcomes)
 
@@ -101,9 +97,7 @@ def shrink_failure(
         return has_failed
 
     shrinker = Shrinker(
-        replay,
-        lambda schedule: has_time(),
-        lambda schedule: _narrowed(schedule, failed[format_schedule(schedule)]),
+        replay, has_time, lambda schedule: _narrowed(schedule, failed[format_schedule(schedule)])
     )
     smallest = shrinker.shrink(failure.earlier, original.schedule)
     failure.replays = shrinker.outcomes(smallest)

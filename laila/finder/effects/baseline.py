@@ -38,6 +38,7 @@ class Baseline:
         patterns: The names of the calls that have a varying word, with `*` for that.
         effects: For each run, its effects.
         usual: Those effects of the last run that always follow.
+        awaiting: For each usual effect, the kinds of the test's requests that always wait for it.
     """
 
     def __init__(self, runs: Sequence[Recording], background: Background, test: str = "") -> None:
@@ -61,7 +62,7 @@ class Baseline:
         later = [call for call in last.calls if call not in last.roots and not background.explains(call)]
         lags = [call.start - before.start for call in later if (before := _last_before(last.own, call.start))]
         self.lag = min(_MAX_LAG, 0.05 + 2 * max(lags)) if lags else 0.0
-        self._during = {target: self._awaiting(target) for target in self.usual}
+        self.awaiting = {target: self._awaiting(target) for target in self.usual}
         self._linked = {target for target in self.usual if self._is_linked(target)}
         self._needed = {effect: needed for target in self.usual for effect, needed in self._needs(target)}
 
@@ -93,10 +94,6 @@ class Baseline:
         """Whether a usual effect must follow, after the test's requests of these kinds have succeeded."""
         return self._needed[effect] <= accepted
 
-    def awaiting(self, target: Target) -> set[Kind]:
-        """Return the kinds of the test's requests that always wait for a usual effect."""
-        return self._during[target]
-
     def cause(self, effect: Effect) -> Call | None:
         """Return the test's request that a usual effect follows; None if the test makes it itself."""
         if effect.root is not None and effect.root is effect.call:
@@ -125,7 +122,7 @@ class Baseline:
         root = effect.root
         if root is None or root is effect.call:
             return root is not None
-        if self.kind(root) not in self._during[effect.target]:
+        if self.kind(root) not in self.awaiting[effect.target]:
             return False
         # Work in the background may happen to overlap with one of the test's polls.
         is_poll = not root.write and self.own_counts[-1][self.kind(root)] > len(self.usual[effect.target])

@@ -11,7 +11,7 @@ def shrunk(
     earlier: str, last: str, fails: Callable[[str], bool], replays: int = 999
 ) -> tuple[str, list[bool]]:
     budget = itertools.count()
-    shrinker = Shrinker(lambda turns: fails(format_schedule(turns)), lambda turns: next(budget) < replays)
+    shrinker = Shrinker(lambda turns: fails(format_schedule(turns)), lambda: next(budget) < replays)
     smallest = shrinker.shrink(schedule(earlier), schedule(last))
     return format_schedule(smallest), shrinker.outcomes(smallest)
 

@@ -198,7 +198,7 @@ class FaultCheck:
         """Return how often an effect may come, given its counts without faults. More polls cause more writes."""
         baseline = self._baseline
         requests = Counter(baseline.kind(call) for call in self._trial.own if baseline.is_usual(call))
-        kinds = baseline.awaiting(usual.target) if baseline.cause(usual) else ()
+        kinds = baseline.awaiting[usual.target] if baseline.cause(usual) else ()
         ratios = [requests[kind] / own[kind] for kind in kinds for own in baseline.own_counts]
         return math.ceil(max(counts) * max([1.0, *ratios]))
 

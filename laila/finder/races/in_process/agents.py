@@ -122,14 +122,13 @@ class ProcessCopy:
 
     def enter(self, shadow: Shadow, schema: Schema) -> list[str]:
         """Cut the copy off from everything but a shadow. Return what the kernel cannot guard, such as `files`."""
-        place = {"shadow": shadow.name, "directory": shadow.keeper.directory}
         return self._link.call(
             "enter",
             list[str],
-            timeout=_TIMEOUT,
+            shadow=shadow.name,
+            directory=shadow.keeper.directory,
             name_query=shadow.dialect.name_query,
             forbidden=schema.forbidden,
-            **place,
         )
 
     def routes(self, exchange: Exchange) -> list[tuple[str, str]]:

@@ -78,14 +78,11 @@ class Shadows:
             copy.close()
             with self._lock:
                 self._idle[shadow] = kind
-            self.remove_idle(keep=self._limit)
-
-    def remove_idle(self, keep: int = 0) -> None:
-        with self._lock:
-            oldest = list(self._idle)[: max(0, len(self._idle) - keep)]
-            self._idle = {shadow: kind for shadow, kind in self._idle.items() if shadow not in oldest}
-        for shadow in oldest:
-            self.remove(shadow)
+                oldest = list(self._idle)[: -self._limit]
+                for other in oldest:
+                    del self._idle[other]
+            for other in oldest:
+                self.remove(other)
 
     def remove_all(self) -> None:
         with self._lock:
