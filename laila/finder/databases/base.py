@@ -7,6 +7,8 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from laila.errors import LabError
+
 
 @dataclass(frozen=True, slots=True)
 class Table:
@@ -59,7 +61,7 @@ class Database(abc.ABC):
             difference between two states.
     """
 
-    has_log: bool
+    has_log = False
 
     @abc.abstractmethod
     def watch(self) -> None:
@@ -81,22 +83,23 @@ class Database(abc.ABC):
         """Apply changes again that were undone."""
         self.undo([Change(change.table, change.new, change.old) for change in reversed(changes)])
 
-    @abc.abstractmethod
     def hold(self, table: str | None) -> None:
         """Hold the next transaction that writes to a table of this name, just after that write. None ends it."""
+        if table is not None:
+            raise LabError("the server has no triggers that could hold a write")
 
-    @abc.abstractmethod
     def is_holding(self) -> bool:
         """Whether a transaction has reached the hold."""
+        return False
 
-    @abc.abstractmethod
     def has_waiter(self) -> bool:
         """Whether a session waits for a lock, apart from one that has reached the hold."""
+        return False
 
     @property
-    @abc.abstractmethod
     def additions(self) -> str:
         """The lab's additions to the server, such as `the schema laila_lab and triggers on 12 tables`; or empty."""
+        return ""
 
     @abc.abstractmethod
     def close(self) -> None:

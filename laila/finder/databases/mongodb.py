@@ -48,8 +48,6 @@ class _CollectionSnapshot:
 class MongoDbRows(Database):
     """A standalone MongoDB server, or the primary of a replica set."""
 
-    has_log = False
-
     def __init__(self, endpoint: Endpoint) -> None:
         self._endpoint = endpoint
         self._client = _client(endpoint)
@@ -98,20 +96,6 @@ class MongoDbRows(Database):
         with _lab_errors():
             for table, documents in targets.items():
                 self._restore(table, documents)
-
-    def hold(self, table: str | None) -> None:
-        if table is not None:
-            raise LabError("MongoDB has no triggers that could hold a write")
-
-    def is_holding(self) -> bool:
-        return False
-
-    def has_waiter(self) -> bool:
-        return False
-
-    @property
-    def additions(self) -> str:
-        return ""
 
     def close(self) -> None:
         self._client.close()
