@@ -22,16 +22,16 @@ _rate_limits: weakref.WeakSet[Any] = weakref.WeakSet()
 
 def hook_cachelib(module: Any) -> None:
     """Track cachelib's in-memory caches, which Flask-Caching and Flask-Session use."""
-    _collect(module.SimpleCache, _simple_caches)
+    tracing.collect_instances(module.SimpleCache, _simple_caches)
 
 
 def hook_fakeredis(module: Any) -> None:
-    _collect(module.FakeServer, _fake_servers)
+    tracing.collect_instances(module.FakeServer, _fake_servers)
 
 
 def hook_limits(module: Any) -> None:
     """Track the in-memory rate limits of `limits`, which Flask-Limiter and SlowApi use."""
-    _collect(module.MemoryStorage, _rate_limits)
+    tracing.collect_instances(module.MemoryStorage, _rate_limits)
 
 
 def save() -> Callable[[], None]:
@@ -61,11 +61,3 @@ def _stores() -> list[Any]:
     if django := sys.modules.get("django.core.cache.backends.locmem"):
         stores += [*django._caches.values(), *django._expire_info.values()]
     return stores
-
-
-def _collect(kind: Any, instances: weakref.WeakSet[Any]) -> None:
-    def create(original: Callable[..., None], instance: Any, /, *args: Any, **kwargs: Any) -> None:
-        original(instance, *args, **kwargs)
-        instances.add(instance)
-
-    tracing.wrap(kind, "__init__", create)

@@ -20,6 +20,7 @@ from .errors import sqlstate_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+    from weakref import WeakSet
 
     Execute = Callable[[str], Sequence[Sequence[Any]]]
     CacheEntries = dict[tuple[str, str], bytes | None]
@@ -61,6 +62,14 @@ def wrap_async(owner: Any, name: str, wrapper: Callable[..., Any]) -> None:
         return await wrapper(original, *args, **kwargs)
 
     setattr(owner, name, call)
+
+
+def collect_instances(kind: Any, instances: WeakSet[Any]) -> None:
+    def create(original: Callable[..., None], instance: Any, /, *args: Any, **kwargs: Any) -> None:
+        original(instance, *args, **kwargs)
+        instances.add(instance)
+
+    wrap(kind, "__init__", create)
 
 
 @dataclass(frozen=True)

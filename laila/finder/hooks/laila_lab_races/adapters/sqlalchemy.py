@@ -47,11 +47,7 @@ def hook_sessions(module: Any) -> None:
 
 
 def hook_scopes(module: Any) -> None:
-    def create(original: Callable[..., None], scoped: Any, /, *args: Any, **kwargs: Any) -> None:
-        original(scoped, *args, **kwargs)
-        _scoped_sessions.add(scoped)
-
-    tracing.wrap(module.scoped_session, "__init__", create)
+    tracing.collect_instances(module.scoped_session, _scoped_sessions)
 
 
 def _adopt(engine: Any) -> None:
