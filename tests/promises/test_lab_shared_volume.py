@@ -138,8 +138,8 @@ def test_a_file_that_a_killed_writer_has_torn_is_caught(
 class Apart(ProcessDriver):
     """A volume that is none: every node has a directory of its own under the same name."""
 
-    def _volume_path(self, name: str, volume: VolumeSpec) -> str:
-        place = Path(super()._volume_path(name, volume)) / f"of-{name}"
+    def volume_path(self, name: str, volume: VolumeSpec) -> str:
+        place = Path(super().volume_path(name, volume)) / f"of-{name}"
         place.mkdir(exist_ok=True)
         return str(place)
 

@@ -7,11 +7,14 @@ from __future__ import annotations
 
 import abc
 import base64
-from collections.abc import Callable, Mapping, Sequence
+import contextlib
+import math
+import secrets
+from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Any
 
-from laila.errors import LabError
+from laila.errors import DeadlineExceeded, LabError
 from laila.lab.drivers import launch
 from laila.lab.drivers.base import (
     ALIVE,
@@ -28,10 +31,15 @@ from laila.lab.drivers.clients import ClientLauncher, LocalPrograms, ProgramClie
 from laila.lab.drivers.linux import clock_shift
 from laila.lab.drivers.node_cache import NodeCache
 from laila.lab.drivers.run_registry import Run
-from laila.lab.drivers.supervised import Request, SupervisedFiles, SupervisedNodes, read_chunks, with_marks
+from laila.lab.drivers.supervised import HELLO_TIMEOUT, SupervisorGone, with_marks
+from laila.lab.remote.supervisor import NODE, RUN, SIGNAL_TIMEOUT, TOKEN
 from laila.lab.topology import BESIDE, Topology, VolumeSpec
+from laila.system.concurrency import wait_until
 from laila.system.host_port import format_address
-from laila.system.line_channel import LineChannel, Output, Program
+from laila.system.line_channel import LineChannel, Output, Program, run_to_end
+
+_CHUNK = 1 << 19
+"""Bytes of a file per message. A line of a channel holds at most 1 MiB."""
 
 
 class HostedDriver(Driver):
@@ -42,34 +50,31 @@ class HostedDriver(Driver):
 
     def __init__(self, run: Run, topology: Topology) -> None:
         super().__init__(run, topology)
-        self._nodes = SupervisedNodes(self, self._request, self._spawn)
         self._addresses = NodeCache[str]()
         self._local_clients = LocalPrograms(run.run_id)
         self._capabilities = {
-            Clients: ProgramClients(
-                self, self._local_clients, HostedClientLauncher(self, self._root, self._actual_port)
-            ),
-            Pausing: self._nodes,
-            SdkOutput: HostedSdkOutput(self.topology.all_names, self._request, local=self._local),
-            Clocks: HostedClocks(self, self._request),
+            Clients: ProgramClients(self, self._local_clients, HostedClientLauncher(self)),
+            Pausing: HostedPausing(self),
+            SdkOutput: HostedSdkOutput(self, local=self._local),
+            Clocks: HostedClocks(self),
         }
 
     # -- for subclasses to implement
 
     @abc.abstractmethod
-    def _request(self, name: str, op: str, **fields: Any) -> dict[str, Any]:
+    def request(self, name: str, op: str, **fields: Any) -> dict[str, Any]:
         """Send a request to the supervisor of a node. Raises LabError with the supervisor's message."""
 
     @abc.abstractmethod
-    def _spawn(self, name: str, marks: Mapping[str, str], argv: Sequence[str], stdin: bool) -> Program:
-        """Start a program on a node, with the marks in its environment. Without `stdin`, it needs no input."""
+    def _spawn(self, name: str, marks: Mapping[str, str], argv: Sequence[str]) -> Program:
+        """Start a program on a node, with the marks in its environment."""
 
     @abc.abstractmethod
-    def _root(self, name: str) -> str:
+    def root(self, name: str) -> str:
         """The run's directory on a node's machine. Raises BadConfig for an unknown node."""
 
     @abc.abstractmethod
-    def _volume_path(self, name: str, volume: VolumeSpec) -> str:
+    def volume_path(self, name: str, volume: VolumeSpec) -> str:
         """The directory of a volume on a node's machine."""
 
     @abc.abstractmethod
@@ -86,16 +91,29 @@ class HostedDriver(Driver):
         require_state(self, name, DOWN, "start")
         argv = self._argv(name, launch.command(self.topology, name, self._layout(name)))
         with starting_node(self):
-            self._request(name, "start", argv=argv, environment=self._environment(name))
+            self.request(name, "start", argv=argv, environment=self._environment(name))
 
     def stop(self, name: str, grace: float = 10.0) -> int:
-        code = self._nodes.stop(name, grace)
-        self._addresses.drop(name)
-        self._local_clients.kill(name)
+        if self.state(name) is NodeState.PAUSED:
+            self.request(name, "resume")
+        require_state(self, name, NodeState.RUNNING, "stop")
+        self.request(name, "terminate")
+        wait_until(lambda: self.state(name) is NodeState.EXITED, grace)
+        self._kill(name)
+        if (code := self.exit_status(name).code) is None:
+            raise LabError(f"the exit code of {name} is unknown: its keeper process is gone")
         return code
 
     def kill(self, name: str) -> None:
-        self._nodes.kill(name)
+        require_state(self, name, ALIVE, "kill")
+        self._kill(name)
+
+    def _kill(self, name: str) -> None:
+        what = f"{name} to exit after SIGKILL"
+        if survivors := self.request(name, "kill")["left"]:
+            pids = ", ".join(map(str, survivors))
+            raise DeadlineExceeded(f"waited {SIGNAL_TIMEOUT:g} s for {what}; still alive: {pids}")
+        wait_until(lambda: self.state(name) is NodeState.EXITED, SIGNAL_TIMEOUT, interval=0.02, what=what)
         self._addresses.drop(name)
         self._local_clients.kill(name)
 
@@ -103,45 +121,64 @@ class HostedDriver(Driver):
         self.topology.node(name)
         if "ports" not in self.run.facts:
             return NodeState.ABSENT
-        return NodeState(self._request(name, "state")["state"])
+        return NodeState(self.request(name, "state")["state"])
 
     def exit_status(self, name: str) -> ExitStatus:
-        return self._nodes.exit_status(name)
+        require_state(self, name, NodeState.EXITED, "read the exit code of")
+        with contextlib.suppress(SupervisorGone):
+            return ExitStatus(self.request(name, "exit_code")["code"])
+        return ExitStatus()
 
     def main_pid(self, name: str) -> int:
-        return self._nodes.main_pid(name)
+        if (pid := self.request(name, "state")["pid"]) is None:
+            raise LabError(f"{name} is not running")
+        return int(pid)
 
     def logs(self, name: str, *, timestamps: bool = False) -> bytes:
         """Return a node's output. It never has timestamps, because the supervisor does not record them."""
         self.topology.node(name)
-        return read_chunks(self._request, name, "log") if "ports" in self.run.facts else b""
+        return self.read_chunks(name, "log") if "ports" in self.run.facts else b""
+
+    def read_chunks(self, name: str, op: str, *, stop_after: float = math.inf, **fields: Any) -> bytes:
+        """Read a file or log from a node's supervisor in chunks, to its end or until it exceeds `stop_after` bytes."""
+        chunks: list[bytes] = []
+        while not chunks or (len(chunks[-1]) == _CHUNK and len(chunks) * _CHUNK <= stop_after):
+            result = self.request(name, op, offset=len(chunks) * _CHUNK, limit=_CHUNK, **fields)
+            chunks.append(base64.b64decode(result["data"]))
+        return b"".join(chunks)
 
     def reach(self, name: str, port: int) -> str:
         return self._addresses.get(name, port, lambda: (self.local_pid(name), self._resolve(name, port)))
 
     def _resolve(self, name: str, port: int) -> str:
         require_state(self, name, ALIVE, "reach")
-        return format_address(self.address(name).host, self._actual_port(name, port))
+        return format_address(self.address(name).host, self.actual_port(name, port))
 
     def exec(self, name: str, argv: Sequence[str], *, timeout: float = 30.0) -> Output:
-        return self._nodes.exec(name, self._argv(name, argv), timeout)
+        argv = self._argv(name, argv)
+        return run_to_end(self._start_program(name, argv), timeout, f"`{' '.join(argv)}` on {name}")
 
     def open(self, name: str, argv: Sequence[str]) -> LineChannel:
-        return self._nodes.open(name, self._argv(name, argv))
+        return LineChannel(self._start_program(name, self._argv(name, argv)))
+
+    def _start_program(self, name: str, argv: Sequence[str]) -> Program:
+        require_state(self, name, NodeState.RUNNING, "run a program on")
+        marks = {RUN: self.run.run_id, NODE: name, TOKEN: secrets.token_hex(8)}
+        try:
+            return self._spawn(name, marks, argv)
+        except LabError as error:
+            raise LabError(f"cannot run {argv[0]!r} on {name}: {error}") from error
 
     @property
     def files(self) -> Files:
-        return SupervisedFiles(self, self._request, self._state_path, self._volume_path)
-
-    def _state_path(self, name: str) -> str:
-        return f"{self._root(name)}/nodes/{name}/state"
+        return HostedFiles(self)
 
     def _ports(self, name: str) -> dict[str, int]:
         """The ports that were assigned to a node, by their names."""
-        self._root(name)
+        self.root(name)
         return dict(zip(self.topology.node(name).ports, self.run.facts["ports"][name], strict=False))
 
-    def _actual_port(self, name: str, port: int) -> int:
+    def actual_port(self, name: str, port: int) -> int:
         """The number that was assigned to a declared port. Other numbers are returned as they are."""
         declared = self.topology.node(name).ports
         assigned = self._ports(name)
@@ -171,10 +208,10 @@ class HostedDriver(Driver):
 
     def _layout(self, name: str) -> launch.Layout:
         return launch.Layout(
-            files=f"{self._root(name)}/nodes/{name}/files",
+            files=f"{self.root(name)}/nodes/{name}/files",
             peer_address=partial(self.peer_address, seen_from=name),
-            state=self._state_path(name),
-            volumes={spec.name: self._volume_path(name, spec) for spec in self.topology.volumes_of(name)},
+            state=self.files.state_path(name),
+            volumes={spec.name: self.volume_path(name, spec) for spec in self.topology.volumes_of(name)},
             ports=self._ports(name),
             host=self._interface(name),
             address=self.peer_address(name),
@@ -182,7 +219,7 @@ class HostedDriver(Driver):
         )
 
     def _environment(self, name: str) -> dict[str, str]:
-        root = self._root(name)
+        root = self.root(name)
         environment = launch.environment(self.topology, name, self._layout(name))
         environment |= launch.sdk_environment(environment, f"{root}/nodes/{name}/assertions")
         if clock_shift.enabled(self.run):
@@ -192,19 +229,60 @@ class HostedDriver(Driver):
         return environment
 
 
-class HostedClientLauncher(ClientLauncher):
-    def __init__(
-        self, driver: Driver, root: Callable[[str], str], actual_port: Callable[[str, int], int]
-    ) -> None:
+class HostedFiles(Files):
+    """Files that the supervisor reads and writes."""
+
+    _driver: HostedDriver
+
+    def state_path(self, name: str) -> str:
+        return f"{self._driver.root(name)}/nodes/{name}/state"
+
+    def volume_path(self, name: str, volume: str) -> str:
+        return self._driver.volume_path(name, self.volume(name, volume))
+
+    def read(self, name: str, path: str) -> bytes:
+        self._driver.topology.node(name)
+        try:
+            return self._driver.read_chunks(name, "read", path=path)
+        except LabError as error:
+            raise LabError(f"cannot read {path} of {name}: {error}") from error
+
+    def write(self, name: str, path: str, data: bytes) -> None:
+        for offset in range(0, len(data) or 1, _CHUNK):
+            chunk = base64.b64encode(data[offset : offset + _CHUNK]).decode()
+            self._driver.request(name, "write", path=path, data=chunk, first=offset == 0)
+
+    def exec_offline(self, name: str, argv: Sequence[str], *, timeout: float = 30.0) -> Output:
+        result = self._driver.request(
+            name, "run", argv=list(argv), seconds=timeout, timeout=timeout + HELLO_TIMEOUT
+        )
+        return Output(result["code"], *(base64.b64decode(result[stream]) for stream in ("stdout", "stderr")))
+
+
+class HostedPausing(Pausing):
+    def __init__(self, driver: HostedDriver) -> None:
         self._driver = driver
-        self._root = root
-        self._port = actual_port
+
+    def pause(self, name: str) -> None:
+        require_state(self._driver, name, NodeState.RUNNING, "pause")
+        if not self._driver.request(name, "pause")["still"]:
+            self._driver.request(name, "resume")
+            raise DeadlineExceeded(f"waited {SIGNAL_TIMEOUT:g} s for {name} to pause")
+
+    def resume(self, name: str) -> None:
+        require_state(self._driver, name, NodeState.PAUSED, "resume")
+        self._driver.request(name, "resume")
+
+
+class HostedClientLauncher(ClientLauncher):
+    def __init__(self, driver: HostedDriver) -> None:
+        self._driver = driver
 
     def actual_port(self, name: str, port: int) -> int:
-        return self._port(name, port)
+        return self._driver.actual_port(name, port)
 
     def place_files(self, name: str, files: Mapping[str, bytes]) -> str:
-        return f"{self._root(name)}/nodes/{name}/client"  # `prepare` has put them there
+        return f"{self._driver.root(name)}/nodes/{name}/client"  # `prepare` has put them there
 
     def open_on_node(self, name: str, argv: Sequence[str], environment: Mapping[str, str]) -> LineChannel:
         return self._driver.open(name, with_marks(environment, argv))
@@ -216,28 +294,26 @@ class HostedSdkOutput(SdkOutput):
     A node's file is next to its log, and so outside its state directory and its disk.
     """
 
-    def __init__(self, names: Sequence[str], request: Request, *, local: bool) -> None:
+    def __init__(self, driver: HostedDriver, *, local: bool) -> None:
         self.local = local
-        self._names = names
-        self._request = request
+        self._driver = driver
 
     def read(self) -> Mapping[str, bytes | LabError]:
         outputs: dict[str, bytes | LabError] = {}
-        for name in self._names:
+        for name in self._driver.topology.all_names:
             try:
-                outputs[name] = read_chunks(self._request, name, "assertions", stop_after=MAX_SDK_OUTPUT)
+                outputs[name] = self._driver.read_chunks(name, "assertions", stop_after=MAX_SDK_OUTPUT)
             except LabError as error:
                 outputs[name] = error
         return outputs
 
 
 class HostedClocks(Clocks):
-    def __init__(self, driver: Driver, request: Request) -> None:
+    def __init__(self, driver: HostedDriver) -> None:
         self._driver = driver
-        self._request = request
 
     def why_unusable(self) -> str:
         return clock_shift.no_shift_reason(self._driver.run, self._driver.topology)
 
     def shift(self, name: str, shift: bytes) -> None:
-        self._request(name, "shift_clock", data=base64.b64encode(shift).decode())
+        self._driver.request(name, "shift_clock", data=base64.b64encode(shift).decode())

@@ -111,7 +111,7 @@ class ProcessDriver(HostedDriver):
         if self.topology.state_mib:
             for path in (shared := self._volume_disks()).values():
                 path.mkdir(mode=0o700)
-            states = {name: Path(self._state_path(name)) for name in names}
+            states = {name: Path(self.files.state_path(name)) for name in names}
             record(self, disks=self._disks.devices.provision({**states, **shared}))
         record(self, volume_caveats=volume_mounts.create_volumes(root / "volumes", self.topology.volumes))
         if self.topology.clocks:
@@ -187,7 +187,7 @@ class ProcessDriver(HostedDriver):
 
     # -- the hooks of HostedDriver
 
-    def _request(self, name: str, op: str, **fields: Any) -> dict[str, Any]:
+    def request(self, name: str, op: str, **fields: Any) -> dict[str, Any]:
         request = {"op": op, "node": self.topology.node(name).name, **fields}
         if op in ("start", "run"):  # these use the state directory of a node that may have lost power
             self._mount_disks(name)
@@ -196,7 +196,7 @@ class ProcessDriver(HostedDriver):
         except supervisor.SupervisorError as error:
             raise LabError(str(error)) from error
 
-    def _spawn(self, name: str, marks: Mapping[str, str], argv: Sequence[str], stdin: bool) -> Program:
+    def _spawn(self, name: str, marks: Mapping[str, str], argv: Sequence[str]) -> Program:
         environment = {**self._environment(name), **marks}
         try:
             program = supervisor.find_program(argv[0], environment)
@@ -205,11 +205,11 @@ class ProcessDriver(HostedDriver):
         command = control_group(self, name).wrap_command([program, *argv[1:]])
         return LocalProgram(command, environment, self._supervisor.node(name))
 
-    def _root(self, name: str) -> str:
+    def root(self, name: str) -> str:
         self.topology.node(name)
         return str(self._supervisor.root)
 
-    def _volume_path(self, name: str, volume: VolumeSpec) -> str:
+    def volume_path(self, name: str, volume: VolumeSpec) -> str:
         return str(self._supervisor.root / "volumes" / volume.name)
 
     def _interface(self, name: str) -> str:
@@ -235,7 +235,7 @@ class ProcessDriver(HostedDriver):
         """Mount a node's disks if they are not mounted. After a power loss, this replays their journals."""
         if self._disks.why_unusable():
             return
-        for disk, path in {name: Path(self._state_path(name)), **self._volume_disks()}.items():
+        for disk, path in {name: Path(self.files.state_path(name)), **self._volume_disks()}.items():
             self._disks.devices.mount(disk, path)
         volumes = self._supervisor.root / "volumes"
         for spec in self.topology.volumes:

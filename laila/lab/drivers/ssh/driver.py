@@ -57,7 +57,7 @@ class SshDriver(HostedDriver):
         self._hosts = SshHosts(topology, run.run_id)
         self._volumes = SshVolumes(topology, self._hosts, run.run_id)
         self._capabilities |= {
-            Agents: SshAgents(self, self._hosts, self._root),
+            Agents: SshAgents(self, self._hosts, self.root),
             Packets: SshPackets(topology, self._hosts),
             Mounts: SshMounts(topology, self._hosts),
             Disks: _NO_DISKS,
@@ -174,26 +174,26 @@ class SshDriver(HostedDriver):
         return format_address(self._hosts.peer_host(name), self.address(name).port)
 
     def on_loss(self, name: str, fault: str, argv: Sequence[str]) -> None:
-        self._request(name, "on_loss", fault=fault, argv=list(argv))
+        self.request(name, "on_loss", fault=fault, argv=list(argv))
 
     # -- the hooks of HostedDriver
 
-    def _request(self, name: str, op: str, **fields: Any) -> dict[str, Any]:
-        self._root(name)
+    def request(self, name: str, op: str, **fields: Any) -> dict[str, Any]:
+        self.root(name)
         return self._hosts.of(name).request(op, node=name, **fields)
 
-    def _spawn(self, name: str, marks: Mapping[str, str], argv: Sequence[str], stdin: bool) -> Program:
-        program = f"{self._root(name)}/{ARCHIVE}"
+    def _spawn(self, name: str, marks: Mapping[str, str], argv: Sequence[str]) -> Program:
+        program = f"{self.root(name)}/{ARCHIVE}"
         return started(self._hosts.of(name).python(marks, program, SUPERVISOR, "beside", name, *argv))
 
-    def _root(self, name: str) -> str:
+    def root(self, name: str) -> str:
         self.topology.node(name)
         if (roots := self.run.facts.get("roots")) is None:
             raise LabError(f"nothing has been created for {name} yet: prepare the run first")
         return str(roots[name])
 
-    def _volume_path(self, name: str, volume: VolumeSpec) -> str:
-        return self._volumes.path(volume, self._root(name))
+    def volume_path(self, name: str, volume: VolumeSpec) -> str:
+        return self._volumes.path(volume, self.root(name))
 
     def _python(self, name: str) -> str:
         return str(self._hosts.of(name).hello()["python"])
