@@ -65,7 +65,7 @@ class TestComposeDriver(DriverConformance):
 
     def test_a_node_is_what_the_file_says(self, driver: Driver, node: str) -> None:
         assert isinstance(driver, ComposeDriver)
-        host = driver._nodes.get(node).attrs["HostConfig"]
+        host = driver.container(node).attrs["HostConfig"]
         assert (host["ReadonlyRootfs"], host["CapDrop"]) == (True, ["ALL"])
         assert (host["Memory"], host["PidsLimit"]) == (512 << 20, 256)
         assert host["RestartPolicy"]["Name"] in ("", "no")
@@ -256,7 +256,7 @@ def test_a_node_that_does_not_get_ready_is_told_with_its_last_words(tmp_path: Pa
         driver.start("ill")
         driver.start("dead")
         assert isinstance(driver, ComposeDriver)
-        wait_until(lambda: driver._nodes.get("ill").attrs["State"]["Health"]["Log"], "its first health check")
+        wait_until(lambda: driver.container("ill").attrs["State"]["Health"]["Log"], "its first health check")
         waited = r"waited \d+ s for ill to be ready: it is running and unhealthy"
         with pytest.raises(
             LabError, match=f"{waited}; its health check said: no heart; its last output: awake"
@@ -283,13 +283,13 @@ def test_files_go_also_where_the_root_is_read_only(tmp_path: Path) -> None:
         for name in driver.topology.names:
             driver.start(name)
         for name in ("plain", "walled"):
-            copy_files(driver._engine.client, driver._nodes.get(name), PLACE, {"a file": data, "b": b""})
+            copy_files(driver.engine.client, driver.container(name), PLACE, {"a file": data, "b": b""})
             assert driver.exec(name, ["cat", f"{PLACE}/a file"]).stdout == data
             assert driver.exec(name, ["cat", f"{PLACE}/b"]).code == 0
         with pytest.raises(
             LabError, match="cannot copy b to /tmp/laila-lab of .*give it a writable tmpfs at /tmp"
         ):
-            copy_files(driver._engine.client, driver._nodes.get("sealed"), PLACE, {"b": b"x"})
+            copy_files(driver.engine.client, driver.container("sealed"), PLACE, {"b": b"x"})
 
 
 @collects

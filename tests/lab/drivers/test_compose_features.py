@@ -160,7 +160,7 @@ class TestShop:
         shop.kill("db")
         shop.start("db")
         shop.wait_ready("db", 0)
-        assert shop._nodes.get("db").attrs["State"]["Health"]["Status"] == "healthy"
+        assert shop.container("db").attrs["State"]["Health"]["Status"] == "healthy"
 
 
 @pytest.mark.parametrize(
@@ -214,7 +214,7 @@ def test_nodes_in_the_network_of_others(tmp_path: Path) -> None:
         driver.start("outer")
         driver.start("inner")
         (vpn,) = driver._project.container("vpn").attrs["NetworkSettings"]["Networks"].values()
-        if not driver._engine.remote_reason:
+        if not driver.engine.remote_reason:
             assert [driver.reach(name, 81) for name in ("outer", "inner")] == [
                 "127.0.0.1:81",
                 f"{vpn['IPAddress']}:81",

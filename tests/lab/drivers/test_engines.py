@@ -396,7 +396,7 @@ def test_an_address_from_before_a_kill_is_not_cached() -> None:
 def test_a_published_port_is_on_the_engines_machine(start: Start, host: str, bound: str, wanted: str) -> None:
     add_container(start("podman4", Rootless=True), **{"80/tcp": [{"HostIp": bound, "HostPort": "40000"}]})
     with new_driver() as driver:
-        client = vars(driver)["_engine"].client
+        client = vars(driver)["engine"].client
         client.endpoint = replace(client.endpoint, host=host or client.endpoint.host)
         if wanted:
             assert driver.reach("node1", 80) == wanted

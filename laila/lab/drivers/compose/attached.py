@@ -24,7 +24,7 @@ from laila.lab.drivers.compose.services import (
 )
 from laila.lab.drivers.compose.source import ContainerSource
 from laila.lab.drivers.docker.engine import NO_OWN_NETWORK, connect, error_summary
-from laila.lab.drivers.docker.nodes import NodeContainers
+from laila.lab.drivers.docker.nodes import ContainerDriver
 from laila.lab.drivers.linux import disks
 from laila.lab.topology import NodeSpec, Topology
 from laila.system.concurrency import wait_until
@@ -39,10 +39,9 @@ NO_CLOCKS = f"containers that the lab did not start lack its clock library; {_LE
 class AttachedContainers(ContainerSource):
     """Controls containers that belong to someone else. The two subclasses differ in how they find them."""
 
-    def __init__(self, nodes: NodeContainers) -> None:
-        self._nodes = nodes
-        self._driver = nodes.driver
-        self._topology = nodes.driver.topology
+    def __init__(self, driver: ContainerDriver) -> None:
+        self._driver = driver
+        self._topology = driver.topology
 
     def containers(self) -> dict[str, Any]:
         """Return the containers of the system under test, by the names that reports use."""
@@ -52,7 +51,7 @@ class AttachedContainers(ContainerSource):
 
     def _record_states(self) -> None:
         """Save the state of each node for `release`."""
-        states = {name: self._nodes.state(name).value for name in self._topology.names}
+        states = {name: self._driver.state(name).value for name in self._topology.names}
         record(self._driver, original_states=states)
 
     def release(self) -> list[str]:
@@ -63,9 +62,9 @@ class AttachedContainers(ContainerSource):
         failures = []
         for name, original in self._driver.run.facts.get("original_states", {}).items():
             try:
-                state = self._nodes.state(name)
+                state = self._driver.state(name)
                 if state is NodeState.PAUSED and original != state.value:
-                    self._nodes.resume(name)
+                    self._driver.resume(name)
                 elif state is NodeState.EXITED and original != state.value:
                     self.start(name)
                 elif state is NodeState.RUNNING and original == NodeState.EXITED.value:
@@ -80,7 +79,7 @@ class AttachedContainers(ContainerSource):
                 f"cannot start {name}: its container is gone, and only its owner can create another"
             )
         require_state(self._driver, name, DOWN, "start")
-        self._nodes.launch(name, container.start)
+        self._driver.launch(name, container.start)
 
     def wait_ready(self, name: str, timeout: float) -> None:
         began = time.monotonic()
@@ -88,33 +87,33 @@ class AttachedContainers(ContainerSource):
             time.sleep(health.POLL_INTERVAL)
 
     def _is_ready(self, name: str, waited: float, timeout: float) -> bool:
-        container = self._nodes.get(name)
+        container = self._driver.container(name)
         health.run_health_check(container)
         try:
             return health.condition_met(container, HEALTHY, name, waited, timeout, borrowed=True)
         except LabError:
             exited = container.status == "exited" and waited <= timeout
-            if exited and (self._nodes.state(name) is not NodeState.EXITED or self.restart_by_policy(name)):
+            if exited and (self._driver.state(name) is not NodeState.EXITED or self.restart_by_policy(name)):
                 return False
             raise
 
     def restart_by_policy(self, name: str) -> bool:
-        if self._nodes.get(name).attrs["HostConfig"]["RestartPolicy"]["Name"] in ("", "no"):
+        if self._driver.container(name).attrs["HostConfig"]["RestartPolicy"]["Name"] in ("", "no"):
             return False
         what = f"the engine to restart {name}"
-        wait_until(lambda: self._nodes.state(name) is NodeState.RUNNING, health.READY_TIMEOUT, what=what)
+        wait_until(lambda: self._driver.state(name) is NodeState.RUNNING, health.READY_TIMEOUT, what=what)
         return True
 
     def stop(self, name: str, grace: float) -> int:
         self._refuse_auto_remove(name, "stop")
-        return self._nodes.stop(name, grace)
+        return self._driver.stop_container(name, grace)
 
     def kill(self, name: str) -> None:
         self._refuse_auto_remove(name, "kill")
-        self._nodes.kill(name)
+        self._driver.kill_container(name)
 
     def _refuse_auto_remove(self, name: str, action: str) -> None:
-        if self._nodes.get(name).attrs["HostConfig"].get("AutoRemove"):
+        if self._driver.container(name).attrs["HostConfig"].get("AutoRemove"):
             raise LabError(
                 f"cannot {action} {name}: the engine removes its container on exit; start it without auto_remove"
             )
@@ -143,7 +142,7 @@ class RunningProject(AttachedContainers):
             "nodes are": "services of a compose project",
             "project": project_of(self._topology).attach,
             "file": f"attached to {project_of(self._topology).attach}",
-            **self._nodes.engine.describe(
+            **self._driver.engine.describe(
                 sorted({str(container.attrs["Config"]["Image"]) for container in containers})
             ),
         }
@@ -151,7 +150,7 @@ class RunningProject(AttachedContainers):
     def find(self, name: str) -> Any | None:
         project = project_of(self._topology).attach
         service = service_of(self._topology, name)
-        containers = containers_of(self._nodes.engine.client, project, service)
+        containers = containers_of(self._driver.engine.client, project, service)
         if len(containers) > 1:
             raise LabError(
                 f"the service {service} of {project} has {len(containers)} containers, but a node must be a single one"
@@ -164,7 +163,7 @@ class RunningProject(AttachedContainers):
         Services that are not nodes are included. Further replicas have the names of their containers.
         """
         by_node = super().containers()
-        client = self._nodes.engine.client
+        client = self._driver.engine.client
         labels = [f"{PROJECT_LABEL}={project_of(self._topology).attach}", f"{ONE_OFF_LABEL}=False"]
         for container in client.containers.list(all=True, filters={"label": labels}, ignore_removed=True):
             if container not in by_node.values():
@@ -173,7 +172,7 @@ class RunningProject(AttachedContainers):
         return by_node
 
     def start(self, name: str) -> None:
-        if self._nodes.state(name) is not NodeState.RUNNING:  # otherwise it was running before this run
+        if self._driver.state(name) is not NodeState.RUNNING:  # otherwise it was running before this run
             super().start(name)
 
 
@@ -184,7 +183,7 @@ class AdoptedContainers(AttachedContainers):
 
     def prepare(self) -> None:
         for name in self._topology.names:
-            _require_usable(name, self._nodes.get(name).attrs)
+            _require_usable(name, self._driver.container(name).attrs)
         self._record_states()
 
     def describe(self) -> dict[str, str]:
@@ -192,13 +191,13 @@ class AdoptedContainers(AttachedContainers):
         return {
             "nodes are": "containers that the lab did not start",
             "containers": ", ".join(f"{name} is {container.name}" for name, container in by_node.items()),
-            **self._nodes.engine.describe(
+            **self._driver.engine.describe(
                 sorted({str(container.attrs["Config"]["Image"]) for container in by_node.values()})
             ),
         }
 
     def find(self, name: str) -> Any | None:
-        engine = self._nodes.engine
+        engine = self._driver.engine
         container_id = self._driver.run.facts["containers"][service_of(self._topology, name)]
         try:
             return engine.client.containers.get(container_id)
@@ -210,8 +209,8 @@ class AdoptedContainers(AttachedContainers):
 
         Faults are proven through this port.
         """
-        engine = self._nodes.engine
-        exposed = self._nodes.get(name).attrs["NetworkSettings"].get("Ports") or {}
+        engine = self._driver.engine
+        exposed = self._driver.container(name).attrs["NetworkSettings"].get("Ports") or {}
         direct = engine.job is not None or not engine.remote_reason
         ports = [
             port for port, published in exposed.items() if port.endswith("/tcp") and (published or direct)

@@ -30,7 +30,7 @@ from laila.lab.drivers.deployment import (
 )
 from laila.lab.drivers.docker import containers
 from laila.lab.drivers.docker.engine import NO_OWN_NETWORK
-from laila.lab.drivers.docker.nodes import NodeContainers
+from laila.lab.drivers.docker.nodes import ContainerDriver
 from laila.lab.drivers.docker.run_engine import LAB_MOUNTS
 from laila.system.concurrency import wait_until
 from laila.system.line_channel import LineChannel
@@ -49,12 +49,11 @@ _FIRST_CHECK_TIMEOUT = 35.0
 class ComposeDeployment(Deployment):
     """The containers of the compose driver. Those that the lab has attached to keep their limits."""
 
-    def __init__(self, project: ComposeProject, nodes: NodeContainers, source: ContainerSource) -> None:
+    def __init__(self, project: ComposeProject, driver: ContainerDriver, source: ContainerSource) -> None:
         self._source = source
         self._project = project
-        self._nodes = nodes
-        self._driver = nodes.driver
-        self._engine = nodes.engine
+        self._driver = driver
+        self._engine = driver.engine
 
     def storage(self, name: str) -> Mapping[str, Storage]:
         service = service_of(self._driver.topology, name)
@@ -63,7 +62,7 @@ class ComposeDeployment(Deployment):
 
     def entrances(self, ports: Mapping[str, int]) -> Sequence[Entrance]:
         """Return one entrance for each network that is needed to reach all nodes."""
-        networks = {name: _networks(self._nodes.get(name)) for name in ports}
+        networks = {name: _networks(self._driver.container(name)) for name in ports}
         remaining = [name for name in networks if networks[name]]
         entrances = []
         while remaining:
@@ -113,7 +112,7 @@ class ComposeDeployment(Deployment):
         if (secret := exposure.source_of(table, service_of(self._driver.topology, node), path)) is None:
             return ""
         container = self._project.container(application.key)
-        is_node_image = container.attrs["Image"] == self._nodes.get(node).attrs["Image"]
+        is_node_image = container.attrs["Image"] == self._driver.container(node).attrs["Image"]
         files = list if is_node_image else container.export
         for source, content in exposure.with_content(secret, self._project.files):
             search = partial(exposure.access, table, application.key, source, content, files)
@@ -122,7 +121,7 @@ class ComposeDeployment(Deployment):
         return ""
 
     def _first_node(self) -> Any:
-        return self._nodes.get(self._driver.topology.system_names[0])
+        return self._driver.container(self._driver.topology.system_names[0])
 
     def open_application(self, entrance: Entrance, argv: Sequence[str]) -> LineChannel:
         client = self._engine.client
@@ -199,7 +198,7 @@ class ComposeDeployment(Deployment):
     def raise_limits(self, name: str, *, has_started: bool) -> NodeLimits:
         if self._driver.borrowed or unsupported_reason(self._driver, ResourceLimits):
             return NodeLimits()
-        container = self._nodes.get(name)
+        container = self._driver.container(name)
         current = container.attrs["HostConfig"]
         service = self._project.services.get(service_of(self._driver.topology, name), {})
         own = _limits_of(service)
@@ -245,8 +244,8 @@ class ComposeDeployment(Deployment):
         began = time.monotonic()
 
         def is_tested() -> bool:
-            health = self._nodes.get(name).attrs["State"].get("Health") or {}
-            if self._nodes.state(name) is not NodeState.RUNNING or health.get("Log"):
+            health = self._driver.container(name).attrs["State"].get("Health") or {}
+            if self._driver.state(name) is not NodeState.RUNNING or health.get("Log"):
                 return True
             return not health.get("Status") and time.monotonic() > began + _ALONE
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from laila.errors import LabError
 from laila.lab.drivers.capabilities import Capability
 from laila.lab.drivers.docker.containers import fetch
-from laila.lab.drivers.docker.nodes import NodeContainers
+from laila.lab.drivers.docker.nodes import ContainerDriver
 
 
 class Inspection(Capability):
@@ -13,29 +13,29 @@ class Inspection(Capability):
 
     missing = "the lab reads rows only from services that it has started itself, with the compose driver"
 
-    def __init__(self, nodes: NodeContainers) -> None:
-        self._nodes = nodes
+    def __init__(self, driver: ContainerDriver) -> None:
+        self._driver = driver
 
     def commands(self, name: str) -> list[str]:
         """Return the command line of each process; only that of the first if the engine cannot list them."""
-        container = self._nodes.get(name)
+        container = self._driver.container(name)
         try:
-            table = self._nodes.engine.request(f"list the processes of {name}", container.top)
+            table = self._driver.engine.request(f"list the processes of {name}", container.top)
         except LabError:
             return [" ".join([container.attrs["Path"], *container.attrs["Args"]])]
         return [row[-1] for row in table["Processes"] or ()]
 
     def environment(self, name: str) -> dict[str, str]:
         """Return the container's variables, including those of its image."""
-        entries = self._nodes.get(name).attrs["Config"].get("Env") or ()
+        entries = self._driver.container(name).attrs["Config"].get("Env") or ()
         return dict(entry.split("=", 1) for entry in entries if "=" in entry)
 
     def read_file(self, name: str, path: str) -> bytes:
         """Return a file of the container; nothing if the path is not a regular file."""
-        container = self._nodes.get(name)
-        _, data = self._nodes.engine.request(f"read {path} of {name}", lambda: fetch(container, path))
+        container = self._driver.container(name)
+        _, data = self._driver.engine.request(f"read {path} of {name}", lambda: fetch(container, path))
         return data or b""
 
     def uses_host_network(self, name: str) -> bool:
         """Whether the node's loopback interface is that of its host."""
-        return bool(self._nodes.get(name).attrs["HostConfig"].get("NetworkMode") == "host")
+        return bool(self._driver.container(name).attrs["HostConfig"].get("NetworkMode") == "host")

@@ -26,7 +26,7 @@ from laila.lab.drivers.compose.nodes import compose_files
 from laila.lab.drivers.compose.project import ComposeProject
 from laila.lab.drivers.compose.services import service_of
 from laila.lab.drivers.compose.source import ContainerSource
-from laila.lab.drivers.docker.nodes import NodeContainers
+from laila.lab.drivers.docker.nodes import ContainerDriver
 
 COMPLETION_TIMEOUT = 600.0
 """Seconds that a one-shot service may take. A compose file sets no limit."""
@@ -47,11 +47,11 @@ _FIRST_LOOK = timedelta(seconds=0.5)
 class OwnedServices(ContainerSource):
     """The services of a project that this run creates, and removes at the end."""
 
-    def __init__(self, project: ComposeProject, nodes: NodeContainers) -> None:
+    def __init__(self, project: ComposeProject, driver: ContainerDriver) -> None:
         self._project = project
-        self._nodes = nodes
-        self._engine = nodes.engine
-        topology = nodes.driver.topology
+        self._driver = driver
+        self._engine = driver.engine
+        topology = driver.topology
         self._topology = topology
         self._node_names = {service_of(topology, name): name for name in topology.names}
         """For each service that is a node, its node."""
@@ -201,8 +201,8 @@ class OwnedServices(ContainerSource):
                 self._bring_up(set(self._unstarted))
                 self._wait_for_one_shots()
             return
-        require_state(self._nodes.driver, name, DOWN, "start")
-        self._nodes.launch(name, partial(self._start_service, service, self._nodes.get(name)))
+        require_state(self._driver, name, DOWN, "start")
+        self._driver.launch(name, partial(self._start_service, service, self._driver.container(name)))
         self._held_down.discard(name)
         self._restart_sidecars(service)
 
@@ -233,11 +233,11 @@ class OwnedServices(ContainerSource):
         may_finish = self._topology.node(name).application or (
             is_new and self._topology.preparation.for_command
         )
-        if not may_finish or name in self._held_down or self._nodes.state(name) is not NodeState.EXITED:
+        if not may_finish or name in self._held_down or self._driver.state(name) is not NodeState.EXITED:
             return False
         service = self._project.services[service_of(self._topology, name)]
         policy = service.get(compose_file.RESTART, "no")
-        if self._nodes.exit_status(name).code != 0 or compose_file.restarts(policy, 0, 0):
+        if self._driver.exit_status(name).code != 0 or compose_file.restarts(policy, 0, 0):
             return False
         # Without a health check, a one-shot service counts as ready while it is still at work.
         return is_new or not (service.get("ports") or health.is_checked(self.find(name)))
@@ -255,10 +255,10 @@ class OwnedServices(ContainerSource):
             return False
         count, last = self._restarts.get(name, (0, 0.0))
         count = 0 if time.monotonic() > last + STABLE_AFTER else count
-        if not compose_file.restarts(policy, self._nodes.exit_status(name).code, count):
+        if not compose_file.restarts(policy, self._driver.exit_status(name).code, count):
             return False
         time.sleep(min(RESTART_BACKOFF[0] * 2**count, RESTART_BACKOFF[1]))
-        self._nodes.launch(name, self._nodes.get(name).start)
+        self._driver.launch(name, self._driver.container(name).start)
         self._restarts[name] = (count + 1, time.monotonic())
         return True
 
@@ -272,11 +272,11 @@ class OwnedServices(ContainerSource):
             self._project.run(f"stop {service}", arguments, COMPLETION_TIMEOUT + grace)
 
         has_hooks = self._project.services.get(service, {}).get("pre_stop")
-        return self._nodes.stop(name, grace, stop_with_hooks if has_hooks else None)
+        return self._driver.stop_container(name, grace, stop_with_hooks if has_hooks else None)
 
     def kill(self, name: str) -> None:
         self._hold_down(name)
-        self._nodes.kill(name)
+        self._driver.kill_container(name)
 
     def _hold_down(self, name: str) -> None:
         self._held_down.add(name)
@@ -321,7 +321,7 @@ class OwnedServices(ContainerSource):
             ):
                 start = partial(self._start_service, service, self._project.container(service))
                 if name := self._node_names.get(service):
-                    self._nodes.launch(name, start)
+                    self._driver.launch(name, start)
                     self._started_early.add(name)
                 else:
                     start()
@@ -385,7 +385,7 @@ class OwnedServices(ContainerSource):
     def _ensure_running(self, name: str) -> bool:
         """Restart a node by its policy if it has exited. Returns whether it is running now."""
         with self._restart_locks[name]:
-            return self._nodes.state(name) is not NodeState.EXITED or self.restart_by_policy(name)
+            return self._driver.state(name) is not NodeState.EXITED or self.restart_by_policy(name)
 
     def _restart_exited(self, names: Collection[str]) -> None:
         """Restart nodes by their policies. Errors are left to the code that waits for each node."""

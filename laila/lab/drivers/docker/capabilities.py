@@ -38,7 +38,7 @@ from laila.lab.drivers.docker.engine import (
     tar_of,
 )
 from laila.lab.drivers.docker.fault_agents import IMAGE, AgentLauncher, start_for_test
-from laila.lab.drivers.docker.nodes import NodeContainers
+from laila.lab.drivers.docker.nodes import ContainerDriver
 from laila.lab.drivers.docker.run_engine import CLOCKS_DIR
 from laila.lab.drivers.linux import cgroups, clock_shift, disks, local_addresses
 from laila.lab.drivers.linux.cgroups import Usage
@@ -46,50 +46,50 @@ from laila.system.line_channel import LineChannel
 
 
 def container_capabilities(
-    nodes: NodeContainers,
+    driver: ContainerDriver,
     storage: Callable[[Collection[str]], list[DataDirectory]],
     restart_by_policy: Callable[[str], bool] = lambda name: False,
 ) -> Capabilities:
     """Return all capabilities of these containers. The two functions implement the methods of the same names."""
-    agents = ContainerAgents(nodes)
-    state_disks = ContainerStateDisks(nodes)
+    agents = ContainerAgents(driver)
+    state_disks = ContainerStateDisks(driver)
     return {
-        Pausing: ContainerPausing(nodes),
-        Restarts: ContainerRestarts(nodes, restart_by_policy),
+        Pausing: ContainerPausing(driver),
+        Restarts: ContainerRestarts(driver, restart_by_policy),
         Agents: agents,
-        Packets: ContainerPackets(nodes, agents),
-        Relays: ContainerRelays(nodes),
-        AddressChanges: ContainerAddressChanges(nodes, agents),
+        Packets: ContainerPackets(driver, agents),
+        Relays: ContainerRelays(driver),
+        AddressChanges: ContainerAddressChanges(driver, agents),
         Mounts: ContainerMounts(agents),
-        Disks: ContainerDisks(nodes, storage),
+        Disks: ContainerDisks(driver, storage),
         StateDisks: state_disks,
-        DiskThrottling: ContainerDiskThrottling(nodes, state_disks),
-        Clocks: ContainerClocks(nodes),
-        ResourceLimits: ContainerLimits(nodes),
+        DiskThrottling: ContainerDiskThrottling(driver, state_disks),
+        Clocks: ContainerClocks(driver),
+        ResourceLimits: ContainerLimits(driver),
     }
 
 
 class ContainerPausing(Pausing):
-    def __init__(self, nodes: NodeContainers) -> None:
-        self._nodes = nodes
+    def __init__(self, driver: ContainerDriver) -> None:
+        self._driver = driver
 
     def why_unusable(self) -> str:
-        return self._nodes.engine.no_cgroups_reason
+        return self._driver.engine.no_cgroups_reason
 
     def pause(self, name: str) -> None:
-        self._nodes.pause(name)
+        self._driver.pause(name)
 
     def resume(self, name: str) -> None:
-        self._nodes.resume(name)
+        self._driver.resume(name)
 
 
 class ContainerRestarts(Restarts):
-    def __init__(self, nodes: NodeContainers, restart_by_policy: Callable[[str], bool]) -> None:
-        self._nodes = nodes
+    def __init__(self, driver: ContainerDriver, restart_by_policy: Callable[[str], bool]) -> None:
+        self._driver = driver
         self._restart_by_policy = restart_by_policy
 
     def started_at(self, name: str) -> str:
-        container = self._nodes.recent(name)
+        container = self._driver.recent(name)
         return "" if container is None else str(container.attrs["State"]["StartedAt"])
 
     def restart_by_policy(self, name: str) -> bool:
@@ -97,8 +97,8 @@ class ContainerRestarts(Restarts):
 
 
 class ContainerAgents(Agents):
-    def __init__(self, nodes: NodeContainers) -> None:
-        self._nodes = nodes
+    def __init__(self, driver: ContainerDriver) -> None:
+        self._driver = driver
 
     @cached_property
     def launcher(self) -> AgentLauncher:
@@ -106,27 +106,27 @@ class ContainerAgents(Agents):
 
         It is created on first use, so that an invalid LAILA_LAB_AGENTS affects only the faults that need agents.
         """
-        return AgentLauncher(self._nodes.engine)
+        return AgentLauncher(self._driver.engine)
 
     def open(self, name: str) -> LineChannel:
-        nodes = self._nodes
-        if name == nodes.driver.topology.test_name:
-            return start_for_test(nodes.engine.run_id)
-        require_state(nodes.driver, name, ALIVE, "start a fault agent for")
-        container = nodes.get(name)
-        if nodes.engine.job is not None and containers.interfaces(container):
+        driver = self._driver
+        if name == driver.topology.test_name:
+            return start_for_test(driver.engine.run_id)
+        require_state(driver, name, ALIVE, "start a fault agent for")
+        container = driver.container(name)
+        if driver.engine.job is not None and containers.interfaces(container):
             # Later, the job could get the address of a stopped node, and the rules of a fault would block it.
-            nodes.connect_job(name)
+            driver.connect_job(name)
         start = partial(self.launcher.open, name, container)
-        return nodes.engine.request(f"start a fault agent for {name}", start)
+        return driver.engine.request(f"start a fault agent for {name}", start)
 
     def can_reach(self, name: str) -> bool:
-        return self._nodes.state(name) in ALIVE
+        return self._driver.state(name) in ALIVE
 
 
 class ContainerPackets(Packets):
-    def __init__(self, nodes: NodeContainers, agents: ContainerAgents) -> None:
-        self._nodes = nodes
+    def __init__(self, driver: ContainerDriver, agents: ContainerAgents) -> None:
+        self._driver = driver
         self._agents = agents
         self._network_modes: dict[str, str] = {}
         self._subnets: dict[str, frozenset[IPv4Network]] = {}
@@ -136,7 +136,7 @@ class ContainerPackets(Packets):
 
         Rules in a network namespace that a node shares would also cut off other services, or this machine.
         """
-        for name in self._nodes.driver.topology.names:
+        for name in self._driver.topology.names:
             if (mode := self._network_mode(name)).startswith(NO_OWN_NETWORK):
                 return (
                     f"{name} has no network of its own (network_mode: {mode.partition(':')[0]}); give it one, or "
@@ -149,7 +149,7 @@ class ContainerPackets(Packets):
             raise Unsupported(reason)
 
     def require_test_links(self) -> None:
-        engine = self._nodes.engine
+        engine = self._driver.engine
         if engine.job is None and engine.remote_reason:
             raise Unsupported(
                 f"the lab cannot measure the test's own links, because {engine.remote_reason}; run the tests in a "
@@ -162,14 +162,16 @@ class ContainerPackets(Packets):
         The engine's proxy and masquerading use a gateway's address. Plain DNAT keeps any address of the sender.
         """
         self.require_test_links()
-        if self._nodes.engine.job is not None:
-            self._nodes.connect_job(name)  # this may give it another address
+        if self._driver.engine.job is not None:
+            self._driver.connect_job(name)  # this may give it another address
         gateways = {str(interface.gateway) for interface in self.interfaces(name)}
         return tuple(sorted(gateways | local_addresses.assigned()))
 
     def ips(self, name: str) -> tuple[str, ...]:
         networks = (
-            (self._nodes.recent(name) or self._nodes.get(name)).attrs["NetworkSettings"]["Networks"].values()
+            (self._driver.recent(name) or self._driver.container(name))
+            .attrs["NetworkSettings"]["Networks"]
+            .values()
         )
         addresses = [network.get(key) for network in networks for key in ("IPAddress", "GlobalIPv6Address")]
         if not any(addresses):
@@ -177,14 +179,14 @@ class ContainerPackets(Packets):
         return tuple(filter(None, addresses))
 
     def interfaces(self, name: str) -> tuple[Interface, ...]:
-        return containers.interfaces(self._nodes.get(name))
+        return containers.interfaces(self._driver.container(name))
 
     def published_ports(self, name: str) -> tuple[PublishedPort, ...]:
-        loopback = bool(self._nodes.engine.remote_reason)
-        return containers.published_ports(self._nodes.get(name), loopback=loopback)
+        loopback = bool(self._driver.engine.remote_reason)
+        return containers.published_ports(self._driver.container(name), loopback=loopback)
 
     def subnets(self, name: str) -> frozenset[IPv4Network]:
-        if not self._subnets.get(name) and (container := self._nodes.find(name)) is not None:
+        if not self._subnets.get(name) and (container := self._driver.find(name)) is not None:
             networks = container.attrs["NetworkSettings"]["Networks"].values()
             addresses = [
                 (network["IPAddress"], network["IPPrefixLen"])
@@ -196,20 +198,20 @@ class ContainerPackets(Packets):
 
     def _network_mode(self, name: str) -> str:
         """The node's network mode, such as `host` or `container:ID`; empty before its container exists."""
-        if name not in self._network_modes and (container := self._nodes.find(name)) is not None:
+        if name not in self._network_modes and (container := self._driver.find(name)) is not None:
             self._network_modes[name] = str(container.attrs["HostConfig"]["NetworkMode"])
         return self._network_modes.get(name, "")
 
 
 class ContainerRelays(Relays):
-    def __init__(self, nodes: NodeContainers) -> None:
-        self._nodes = nodes
+    def __init__(self, driver: ContainerDriver) -> None:
+        self._driver = driver
 
     def why_unusable(self) -> str:
-        return unsupported_reason(self._nodes.driver, Packets)
+        return unsupported_reason(self._driver, Packets)
 
     def bystanders(self) -> Collection[str]:
-        engine = self._nodes.engine
+        engine = self._driver.engine
         running = partial(engine.client.api.containers, filters={"label": f"{RUN_LABEL}={engine.run_id}"})
         return [
             address
@@ -222,17 +224,17 @@ class ContainerRelays(Relays):
     def forwards_from_inside(self, name: str) -> bool:
         """Whether connections to a published port come from the node's own address, as in rootless podman 6.1.1."""
         return self._is_rootless_podman and bool(
-            self._nodes.get(name).attrs["HostConfig"].get("PortBindings")
+            self._driver.container(name).attrs["HostConfig"].get("PortBindings")
         )
 
     @cached_property
     def _is_rootless_podman(self) -> bool:
-        client = self._nodes.engine.client
+        client = self._driver.engine.client
         return bool(podman.version(client)) and is_rootless(client.info())
 
     def addresses_in_use(self) -> Mapping[str, Sequence[str]]:
-        engine = self._nodes.engine
-        known = filter(None, map(self._nodes.recent, self._nodes.driver.topology.names))
+        engine = self._driver.engine
+        known = filter(None, map(self._driver.recent, self._driver.topology.names))
         names = {name for container in known for name in container.attrs["NetworkSettings"]["Networks"] or ()}
         subnets = {}
         for name in names:
@@ -254,12 +256,12 @@ class ContainerAddressChanges(AddressChanges):
     An engine gives a container the lowest free address, and takes a chosen one only in a configured subnet.
     """
 
-    def __init__(self, nodes: NodeContainers, agents: ContainerAgents) -> None:
-        self._nodes = nodes
+    def __init__(self, driver: ContainerDriver, agents: ContainerAgents) -> None:
+        self._driver = driver
         self._agents = agents
 
     def why_unusable(self) -> str:
-        if self._nodes.driver.borrowed:
+        if self._driver.borrowed:
             return "the lab does not move containers that it has not created"
         if reason := self._agents.launcher.no_image_reason:
             return f"the lab {reason}"
@@ -279,9 +281,9 @@ class ContainerAddressChanges(AddressChanges):
         }
 
     def occupy(self, addresses: Mapping[str, str]) -> None:
-        engine = self._nodes.engine
+        engine = self._driver.engine
         for network, address in addresses.items():
-            for _ in self._nodes.driver.topology.all_names:  # other stopped nodes may have left lower ones
+            for _ in self._driver.topology.all_names:  # other stopped nodes may have left lower ones
                 start = partial(
                     engine.client.containers.run, IMAGE, detach=True, network=network, labels=engine.labels()
                 )
@@ -291,8 +293,8 @@ class ContainerAddressChanges(AddressChanges):
                     break
 
     def _networks(self, name: str) -> dict[str, Any]:
-        container = self._nodes.get(name)
-        self._nodes.engine.request(f"inspect {name}", container.reload)
+        container = self._driver.container(name)
+        self._driver.engine.request(f"inspect {name}", container.reload)
         return dict(container.attrs["NetworkSettings"]["Networks"] or {})
 
 
@@ -309,14 +311,14 @@ class ContainerMounts(Mounts):
 
 class ContainerDisks(Disks):
     def __init__(
-        self, nodes: NodeContainers, storage: Callable[[Collection[str]], list[DataDirectory]]
+        self, driver: ContainerDriver, storage: Callable[[Collection[str]], list[DataDirectory]]
     ) -> None:
-        self.devices = nodes.engine.disks
-        self._nodes = nodes
+        self.devices = driver.engine.disks
+        self._driver = driver
         self._storage = storage
 
     def why_unusable(self) -> str:
-        driver = self._nodes.driver
+        driver = self._driver
         has_volumes = driver.run.facts.get(disks.FACT, {}).get("volumes")
         return "" if has_volumes else unsupported_reason(driver, StateDisks)
 
@@ -324,52 +326,52 @@ class ContainerDisks(Disks):
         return self._storage(names)
 
     def host_path(self, name: str, path: str = "") -> Path:
-        pid = self._nodes.host_pid(name)
-        return Path(f"/proc/{pid}/root{path or self._nodes.driver.files.state_path(name)}")
+        pid = self._driver.host_pid(name)
+        return Path(f"/proc/{pid}/root{path or self._driver.files.state_path(name)}")
 
 
 class ContainerStateDisks(StateDisks):
-    def __init__(self, nodes: NodeContainers) -> None:
-        self.devices = nodes.engine.disks
-        self._nodes = nodes
+    def __init__(self, driver: ContainerDriver) -> None:
+        self.devices = driver.engine.disks
+        self._driver = driver
 
     def why_unusable(self) -> str:
-        run = self._nodes.driver.run
-        topology = self._nodes.driver.topology
-        if disks.pending(run, topology) and self._nodes.engine.remote_reason:
-            return self._nodes.engine.remote_reason
+        run = self._driver.run
+        topology = self._driver.topology
+        if disks.pending(run, topology) and self._driver.engine.remote_reason:
+            return self._driver.engine.remote_reason
         return disks.no_disks_reason(run, topology)
 
 
 class ContainerDiskThrottling(DiskThrottling):
-    def __init__(self, nodes: NodeContainers, state_disks: StateDisks) -> None:
-        self._nodes = nodes
+    def __init__(self, driver: ContainerDriver, state_disks: StateDisks) -> None:
+        self._driver = driver
         self._disks = state_disks
 
     def why_unusable(self) -> str:
         return self._disks.why_unusable() or cgroups.unavailable_reason(cgroups.IO)
 
     def limit_writes(self, name: str, rate: int) -> None:
-        if rate or self._nodes.state(name) in ALIVE:  # otherwise its control group is gone
-            cgroups.throttle(self._nodes.host_pid(name), self._disks.devices.number(name), rate)
+        if rate or self._driver.state(name) in ALIVE:  # otherwise its control group is gone
+            cgroups.throttle(self._driver.host_pid(name), self._disks.devices.number(name), rate)
 
 
 class ContainerClocks(Clocks):
-    def __init__(self, nodes: NodeContainers) -> None:
-        self._nodes = nodes
+    def __init__(self, driver: ContainerDriver) -> None:
+        self._driver = driver
 
     def why_unusable(self) -> str:
-        return clock_shift.no_shift_reason(self._nodes.driver.run, self._nodes.driver.topology)
+        return clock_shift.no_shift_reason(self._driver.run, self._driver.topology)
 
     def shift(self, name: str, shift: bytes) -> None:
-        put = partial(self._nodes.get(name).put_archive, CLOCKS_DIR, tar_of(name, shift, 0o644, 0))
-        self._nodes.engine.request(f"shift the clock of {name}", put)
+        put = partial(self._driver.container(name).put_archive, CLOCKS_DIR, tar_of(name, shift, 0o644, 0))
+        self._driver.engine.request(f"shift the clock of {name}", put)
 
 
 class ContainerLimits(ResourceLimits):
-    def __init__(self, nodes: NodeContainers) -> None:
-        self._nodes = nodes
-        self._engine = nodes.engine
+    def __init__(self, driver: ContainerDriver) -> None:
+        self._driver = driver
+        self._engine = driver.engine
 
     def why_unusable(self) -> str:
         return self._engine.no_cgroups_reason or self._no_updates_reason
@@ -379,13 +381,13 @@ class ContainerLimits(ResourceLimits):
         return podman.no_updates_reason(self._engine.client)
 
     def usage(self, name: str) -> Usage:
-        require_state(self._nodes.driver, name, NodeState.RUNNING, "read the usage of")
-        read = partial(containers.usage_of, self._engine.client.api, self._nodes.get(name).id)
+        require_state(self._driver, name, NodeState.RUNNING, "read the usage of")
+        read = partial(containers.usage_of, self._engine.client.api, self._driver.container(name).id)
         return self._engine.request(f"read the usage of {name}", read)
 
     def limit(
         self, name: str, *, memory: int | None = None, swap: int | None = None, pids: int | None = None
     ) -> None:
-        container_id = self._nodes.get(name).id
+        container_id = self._driver.container(name).id
         update = partial(containers.set_limits, self._engine.client.api, container_id, memory, swap, pids)
         self._engine.request(f"limit {name}", update)

@@ -7,21 +7,21 @@ from functools import partial
 
 from laila.lab.drivers.clients import ClientLauncher
 from laila.lab.drivers.docker import containers
-from laila.lab.drivers.docker.nodes import NodeContainers
+from laila.lab.drivers.docker.nodes import ContainerDriver
 from laila.system.line_channel import LineChannel
 
 CLIENT_DIR = "/tmp/laila-lab"  # noqa: S108  inside a container
 
 
 class ContainerClientLauncher(ClientLauncher):
-    def __init__(self, nodes: NodeContainers) -> None:
-        self._nodes = nodes
+    def __init__(self, driver: ContainerDriver) -> None:
+        self._driver = driver
 
     def place_files(self, name: str, files: Mapping[str, bytes]) -> str:
-        engine = self._nodes.engine
-        copy = partial(containers.copy_files, engine.client, self._nodes.get(name), CLIENT_DIR, files)
+        engine = self._driver.engine
+        copy = partial(containers.copy_files, engine.client, self._driver.container(name), CLIENT_DIR, files)
         engine.request(f"copy files into {name}", copy)
         return CLIENT_DIR
 
     def open_on_node(self, name: str, argv: Sequence[str], environment: Mapping[str, str]) -> LineChannel:
-        return LineChannel(self._nodes.spawn(name, argv, stdin=True, environment=environment))
+        return LineChannel(self._driver.spawn(name, argv, stdin=True, environment=environment))

@@ -20,31 +20,26 @@ from typing import Any
 from laila.lab.drivers import launch
 from laila.lab.drivers.base import (
     DOWN,
-    Driver,
-    ExitStatus,
-    Files,
     NodeAddress,
-    NodeState,
     record,
     require_state,
     topology_storage,
 )
 from laila.lab.drivers.capabilities import Clients, SdkOutput
-from laila.lab.drivers.clients import LocalPrograms, ProgramClients
+from laila.lab.drivers.clients import ProgramClients
 from laila.lab.drivers.docker import containers
 from laila.lab.drivers.docker.capabilities import container_capabilities
 from laila.lab.drivers.docker.clients import ContainerClientLauncher
 from laila.lab.drivers.docker.engine import NODE_LABEL, find_image, tar_of
-from laila.lab.drivers.docker.nodes import ContainerFiles, NodeContainers
-from laila.lab.drivers.docker.run_engine import CLOCKS_DIR, FILES_DIR, SDK_DIR, RunEngine, tmpfs_options
+from laila.lab.drivers.docker.nodes import ContainerDriver
+from laila.lab.drivers.docker.run_engine import CLOCKS_DIR, FILES_DIR, SDK_DIR, tmpfs_options
 from laila.lab.drivers.docker.sdk_output import SdkVolume
 from laila.lab.drivers.linux import clock_shift, disks
 from laila.lab.drivers.run_registry import Run
 from laila.lab.topology import VOLUME_KINDS, NodeSpec, Topology, VolumeSpec
-from laila.system.line_channel import LineChannel, Output
 
 
-class DockerDriver(Driver):
+class DockerDriver(ContainerDriver):
     """Runs each node in a container that the lab creates."""
 
     name = "docker"
@@ -52,20 +47,15 @@ class DockerDriver(Driver):
 
     def __init__(self, run: Run, topology: Topology) -> None:
         super().__init__(run, topology)
-        self._engine = RunEngine(self)
-        self._local_clients = LocalPrograms(run.run_id)
-        self._nodes = NodeContainers(self, self._engine, self._find, on_start=self._local_clients.kill)
-        self._capabilities = container_capabilities(self._nodes, partial(topology_storage, self))
-        self._capabilities[Clients] = ProgramClients(
-            self, self._local_clients, ContainerClientLauncher(self._nodes)
-        )
-        self._sdk_volume = SdkVolume(self._engine)
+        self._capabilities = container_capabilities(self, partial(topology_storage, self))
+        self._capabilities[Clients] = ProgramClients(self, self._local_clients, ContainerClientLauncher(self))
+        self._sdk_volume = SdkVolume(self.engine)
         self._capabilities[SdkOutput] = self._sdk_volume
 
     # -- the run
 
     def prepare(self) -> None:
-        engine = self._engine
+        engine = self.engine
         engine.require_images()
         name = engine.name("network")
         engine.request(f"create network {name}", lambda: engine.client.networks.create(
@@ -87,77 +77,43 @@ class DockerDriver(Driver):
 
     def remove(self) -> list[str]:
         self._local_clients.kill_all()
-        return self._engine.remove()
-
-    def leftovers(self) -> list[str]:
-        return self._engine.leftovers()
+        return self.engine.remove()
 
     def describe(self) -> dict[str, str]:
-        images = {name: find_image(self._engine.client, name) for name in self.topology.images}
+        images = {name: find_image(self.engine.client, name) for name in self.topology.images}
         versions = [f"{name} {image.short_id if image else '(missing)'}" for name, image in images.items()]
-        return {"nodes are": "containers", **self._engine.describe(versions)}
-
-    def close(self) -> None:
-        self._engine.client.close()
+        return {"nodes are": "containers", **self.engine.describe(versions)}
 
     # -- nodes
 
     def start(self, name: str) -> None:
         require_state(self, name, DOWN, "start")
-        container = self._find(name) or self._engine.request(f"create {name}", lambda: self._create(name))
-        self._nodes.launch(name, container.start)
+        container = self.find(name) or self.engine.request(f"create {name}", lambda: self._create(name))
+        self.launch(name, container.start)
 
     def stop(self, name: str, grace: float = 10.0) -> int:
-        code = self._nodes.stop(name, grace)
-        self._local_clients.kill(name)
-        return code
+        return self.stop_container(name, grace)
 
     def kill(self, name: str) -> None:
-        self._nodes.kill(name)
-        self._local_clients.kill(name)
-
-    def state(self, name: str) -> NodeState:
-        return self._nodes.state(name)
-
-    def exit_status(self, name: str) -> ExitStatus:
-        return self._nodes.exit_status(name)
+        self.kill_container(name)
 
     def main_pid(self, name: str) -> int:
         return 1  # each container has its own pid namespace
 
-    def refresh(self, name: str) -> None:
-        self._nodes.refresh(name)
-
-    def local_pid(self, name: str) -> int:
-        return self._nodes.local_pid(name)
-
-    def logs(self, name: str, *, timestamps: bool = False) -> bytes:
-        return self._nodes.logs(name, timestamps=timestamps)
-
     def address(self, name: str) -> NodeAddress:
-        return NodeAddress(self._nodes.host(name), self.topology.node(name).ports)
+        return NodeAddress(self.host(name), self.topology.node(name).ports)
 
     def peer_address(self, name: str, seen_from: str = "") -> str:
         return f"{name}:{self.topology.node(name).port}"
 
-    def reach(self, name: str, port: int) -> str:
-        return self._nodes.reach(name, port)
-
-    def exec(self, name: str, argv: Sequence[str], *, timeout: float = 30.0) -> Output:
-        return self._nodes.exec(name, argv, timeout)
-
-    def open(self, name: str, argv: Sequence[str]) -> LineChannel:
-        return LineChannel(self._nodes.spawn(name, argv, stdin=True))
-
-    @property
-    def files(self) -> Files:
-        return ContainerFiles(self._nodes, lambda name: launch.container_state(self.topology.node(name)))
+    def state_path(self, name: str) -> str:
+        return launch.container_state(self.topology.node(name))
 
     # -- creating volumes
 
     def _prepare_state(self, names: Sequence[str]) -> None:
         """Create a volume for each node's state. With a size limit it is a disk, or a tmpfs if that is impossible."""
-        engine = self._engine
+        engine = self.engine
         size = self.topology.state_mib
         if not size:
             for name in names:
@@ -179,7 +135,7 @@ class DockerDriver(Driver):
 
     def _keep_mounted(self, volumes: Sequence[str]) -> None:
         """Start a container that keeps tmpfs volumes mounted, so that they keep their data while a node is down."""
-        engine = self._engine
+        engine = self.engine
         action = "keep the nodes' state mounted"
         keeper = engine.request(action, lambda: engine.client.containers.create(
             self.topology.image, entrypoint=["sleep", "infinity"], command=[], labels=engine.labels(),
@@ -189,14 +145,14 @@ class DockerDriver(Driver):
         engine.request(action, keeper.start)
 
     def _prepare_volume(self, spec: VolumeSpec) -> None:
-        create = self._engine.create_volume
+        create = self.engine.create_volume
         suffix = f"volume-{spec.name}"
         if spec.read_only_of:
             create(suffix)  # a mount point, for nodes that mount the volume themselves
         elif spec.size_mib:  # in memory, because no engine can limit the size of a volume on its disk
             create(suffix, tmpfs_options(spec.size_mib, self.topology.user))
         elif spec in self.topology.disk_volumes and not disks.no_disks_reason(self.run, self.topology):
-            create(suffix, self._engine.disk_options(spec.disk))
+            create(suffix, self.engine.disk_options(spec.disk))
         elif not spec.networked:  # it must belong to the node's user, who is not root
             # Engines ignore the owner of `.` in an archive, and podman 6 then leaves the volume to root.
             self._fill(create(suffix), tar_of("fill", None, 0o755, self.topology.user), at="/mnt")
@@ -208,7 +164,7 @@ class DockerDriver(Driver):
 
     def _fill(self, volume: str, archive: bytes, at: str = "/mnt/fill") -> None:
         """Unpack an archive while a volume is at /mnt/fill, through a container that is never started."""
-        engine = self._engine
+        engine = self.engine
         action = f"fill volume {volume}"
         helper = engine.request(action, lambda: engine.client.containers.create(
             self.topology.image, labels=engine.labels(), volumes={volume: {"bind": "/mnt/fill", "mode": "rw"}},
@@ -221,14 +177,14 @@ class DockerDriver(Driver):
 
     # -- creating containers
 
-    def _find(self, name: str) -> Any | None:
+    def find(self, name: str) -> Any | None:
         try:
-            return self._engine.client.containers.get(self._engine.name(self.topology.node(name).name))
-        except self._engine.errors.NotFound:
+            return self.engine.client.containers.get(self.engine.name(self.topology.node(name).name))
+        except self.engine.errors.NotFound:
             return None
 
     def _create(self, name: str) -> Any:
-        engine = self._engine
+        engine = self.engine
         limits = self.topology.resources
         network = engine.name("network")
         types = importlib.import_module("docker.types")
@@ -256,7 +212,7 @@ class DockerDriver(Driver):
         The node's command replaces the image's entrypoint, unless the image already ends up running it.
         """
         argv = launch.command(self.topology, name, launch.Layout(FILES_DIR, self.peer_address))
-        config = self._engine.client.images.get(self.topology.image_of(name)).attrs["Config"]
+        config = self.engine.client.images.get(self.topology.image_of(name)).attrs["Config"]
         default = [*(config.get("Entrypoint") or ()), *(config.get("Cmd") or ())]
         return {} if default[-len(argv) :] == argv else {"entrypoint": argv, "command": []}
 
@@ -270,7 +226,7 @@ class DockerDriver(Driver):
 
     def _mounts(self, name: str) -> list[str]:
         """The volumes of a node's container, each as `VOLUME:PATH:MODE`."""
-        named = self._engine.name
+        named = self.engine.name
         node = self.topology.node(name)
         mounts = [f"{named(f'state-{name}')}:{launch.container_state(node)}:rw"]
         mounts.append(f"{self._sdk_volume.name}:{SDK_DIR}:rw")
@@ -305,7 +261,7 @@ class DockerDriver(Driver):
         environment = launch.environment(self.topology, name, launch.Layout(FILES_DIR, self.peer_address))
         environment |= containers.volume_environment(self.topology, name)
         environment |= launch.sdk_environment(environment, SdkVolume.path(name))
-        return environment | self._engine.clock_environment(name)
+        return environment | self.engine.clock_environment(name)
 
 
 def _pack(files: Mapping[str, launch.NodeFile], uid: int) -> bytes:

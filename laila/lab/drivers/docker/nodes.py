@@ -5,6 +5,7 @@ The docker and compose drivers differ in where the containers come from, and sha
 
 from __future__ import annotations
 
+import abc
 import re
 import tarfile
 from collections.abc import Callable, Sequence
@@ -23,13 +24,16 @@ from laila.lab.drivers.base import (
     unsupported_reason,
 )
 from laila.lab.drivers.capabilities import Disks, StateDisks
+from laila.lab.drivers.clients import LocalPrograms
 from laila.lab.drivers.docker import containers
 from laila.lab.drivers.docker.engine import archive
 from laila.lab.drivers.docker.run_engine import RunEngine
 from laila.lab.drivers.node_cache import NodeCache
+from laila.lab.drivers.run_registry import Run
+from laila.lab.topology import Topology
 from laila.system.concurrency import wait_until
 from laila.system.host_port import format_address
-from laila.system.line_channel import Output, Program, run_to_end
+from laila.system.line_channel import LineChannel, Output, Program, run_to_end
 
 _STATES = {
     "running": NodeState.RUNNING,
@@ -45,31 +49,31 @@ _MAX_AGE = 10.0
 """Seconds for which a container counts as running while its process lives. Only a pause by somebody else ends that."""
 
 
-class NodeContainers:
-    """The containers of a driver's nodes. Methods that `Driver` has too behave as documented there.
+class ContainerDriver(Driver):
+    """Runs each node in a container. Subclasses create the containers or attach to them, and start them."""
 
-    Args:
-        driver: The driver that owns the nodes.
-        engine: The engine that runs them.
-        find: Returns the SDK's object for the container of a node, or None if there is none.
-        on_start: Called with the name of a node after each start.
-    """
-
-    def __init__(
-        self,
-        driver: Driver,
-        engine: RunEngine,
-        find: Callable[[str], Any | None],
-        on_start: Callable[[str], None] = lambda name: None,
-    ) -> None:
-        self.driver = driver
-        self.engine = engine
-        self.find = find
-        self._on_start = on_start
+    def __init__(self, run: Run, topology: Topology) -> None:
+        super().__init__(run, topology)
+        self.engine = RunEngine(self)
+        self._local_clients = LocalPrograms(run.run_id)
         self._addresses = NodeCache[str]()
         self._containers = NodeCache[Any](max_age=_MAX_AGE, remote_age=0.0)
 
-    def get(self, name: str) -> Any:
+    @abc.abstractmethod
+    def find(self, name: str) -> Any | None:
+        """Return the SDK's object for the container of a node, or None if there is none."""
+
+    @abc.abstractmethod
+    def state_path(self, name: str) -> str:
+        """Return the state directory of a node. Raises BadConfig for an unknown node."""
+
+    def leftovers(self) -> list[str]:
+        return self.engine.leftovers()
+
+    def close(self) -> None:
+        self.engine.client.close()
+
+    def container(self, name: str) -> Any:
         """Return the container of a node. Raises LabError if there is none."""
         if (container := self.find(name)) is None:
             raise LabError(f"{name} has no container: it was never started, or has been removed")
@@ -96,13 +100,13 @@ class NodeContainers:
         return NodeState.ABSENT if container is None else _STATES.get(container.status, NodeState.EXITED)
 
     def exit_status(self, name: str) -> ExitStatus:
-        require_state(self.driver, name, NodeState.EXITED, "read the exit code of")
-        state = self.get(name).attrs["State"]
+        require_state(self, name, NodeState.EXITED, "read the exit code of")
+        state = self.container(name).attrs["State"]
         if state["Status"] == "running":  # starting resets the exit code
             raise LabError(f"cannot read the exit code of {name}: it has just been restarted")
         return ExitStatus(int(state["ExitCode"]), bool(state["OOMKilled"]))
 
-    def logs(self, name: str, *, timestamps: bool) -> bytes:
+    def logs(self, name: str, *, timestamps: bool = False) -> bytes:
         return self.engine.request(
             f"read the log of {name}", lambda: containers.output_of(self.find(name), timestamps=timestamps)
         )
@@ -112,27 +116,27 @@ class NodeContainers:
     def launch(self, name: str, start: Callable[[], None]) -> None:
         """Start a node by calling `start`, inside the driver's start hooks."""
         self._addresses.drop(name)
-        with starting_node(self.driver):
+        with starting_node(self):
             self.engine.request(f"start {name}", start)
             self._require_own_disk(name)
-        self._on_start(name)
+        self._local_clients.kill(name)
 
     def _require_own_disk(self, name: str) -> None:
-        if unsupported_reason(self.driver, StateDisks) or self.state(name) is not NodeState.RUNNING:
+        if unsupported_reason(self, StateDisks) or self.state(name) is not NodeState.RUNNING:
             return  # there are no disks, or the node has already exited
-        disks = self.driver.require(Disks)
+        disks = self.require(Disks)
         if not disks.devices.holds(name, disks.host_path(name)):
             raise LabError(
                 f"the state of {name} is not on its disk; if this machine was rebooted, start a new run"
             )
 
-    def stop(self, name: str, grace: float, stop_with: Callable[[int], None] | None = None) -> int:
+    def stop_container(self, name: str, grace: float, stop_with: Callable[[int], None] | None = None) -> int:
         """Stop a node. `stop_with` replaces the engine's own call, and gets the grace period in whole seconds."""
         self.refresh(name)
         if self.state(name) is NodeState.PAUSED:
             self.resume(name)
-        require_state(self.driver, name, NodeState.RUNNING, "stop")
-        container = self.get(name)
+        require_state(self, name, NodeState.RUNNING, "stop")
+        container = self.container(name)
         seconds = max(1, round(grace))
         if stop_with is None:
             self.engine.request(f"stop {name}", lambda: container.stop(timeout=seconds))
@@ -140,19 +144,21 @@ class NodeContainers:
             stop_with(seconds)
         code = int(container.wait(timeout=30)["StatusCode"])
         self._addresses.drop(name)
+        self._local_clients.kill(name)
         return code
 
-    def kill(self, name: str) -> None:
-        require_state(self.driver, name, ALIVE, "kill")
-        container = self.get(name)
+    def kill_container(self, name: str) -> None:
+        require_state(self, name, ALIVE, "kill")
+        container = self.container(name)
         self.engine.request(f"kill {name}", lambda: container.kill("SIGKILL"))
         what = f"{name} to exit after SIGKILL"
         wait_until(lambda: self.state(name) is NodeState.EXITED, 10.0, interval=0.02, what=what)
         self._addresses.drop(name)
+        self._local_clients.kill(name)
 
     def pause(self, name: str) -> None:
-        require_state(self.driver, name, NodeState.RUNNING, "pause")
-        container = self.get(name)
+        require_state(self, name, NodeState.RUNNING, "pause")
+        container = self.container(name)
         if self._has_network_volume(name) and self._exec_as_root(name, containers.STOP_PROGRAMS):
             raise LabError(f"cannot pause {name}: one of its programs is blocked on the volume")
         # The freezer of cgroup v1 sometimes needs another attempt.
@@ -161,8 +167,8 @@ class NodeContainers:
 
     def resume(self, name: str) -> None:
         self.refresh(name)
-        require_state(self.driver, name, NodeState.PAUSED, "resume")
-        self.engine.request(f"resume {name}", self.get(name).unpause, attempts=5)
+        require_state(self, name, NodeState.PAUSED, "resume")
+        self.engine.request(f"resume {name}", self.container(name).unpause, attempts=5)
         if self._has_network_volume(name):
             self._exec_as_root(name, containers.CONTINUE_PROGRAMS)
 
@@ -170,21 +176,21 @@ class NodeContainers:
 
     def host(self, name: str) -> str:
         """Return the IP address of a running or paused node."""
-        require_state(self.driver, name, ALIVE, "reach")
-        return containers.host_of(self.engine.client, self.get(name))
+        require_state(self, name, ALIVE, "reach")
+        return containers.host_of(self.engine.client, self.container(name))
 
     def reach(self, name: str, port: int) -> str:
         """Use the container's own address if the engine is local or runs the lab too, or else a published port."""
 
         def look_up() -> tuple[int, str]:
             # Check this first, because clients keep asking while a node is down.
-            require_state(self.driver, name, ALIVE, "reach")
+            require_state(self, name, ALIVE, "reach")
             return self.local_pid(name), self._resolve(name, port)
 
         return self._addresses.get(name, port, look_up)
 
     def _resolve(self, name: str, port: int) -> str:
-        container = self.get(name)
+        container = self.container(name)
         engine = self.engine
         if engine.job is not None and port:
             return format_address(self.connect_job(name), port)
@@ -201,7 +207,7 @@ class NodeContainers:
         """Connect the lab's own container to a running node's network if necessary. Returns the node's address."""
         if (job := self.engine.job) is None:
             raise LabError("the lab is not running in a container of this engine")
-        connect = partial(job.address_of, self.get(name))
+        connect = partial(job.address_of, self.container(name))
         return self.engine.request(f"connect the lab's own container to {name}", connect)
 
     def local_pid(self, name: str) -> int:
@@ -209,7 +215,7 @@ class NodeContainers:
 
     def host_pid(self, name: str) -> int:
         """Return the pid of a running node's main process on the engine's machine."""
-        if not (pid := int(self.get(name).attrs["State"]["Pid"])):
+        if not (pid := int(self.container(name).attrs["State"]["Pid"])):
             raise LabError(f"{name} is not running, and is visible from outside only while it runs")
         return pid
 
@@ -217,46 +223,50 @@ class NodeContainers:
 
     def spawn(self, name: str, argv: Sequence[str], *, stdin: bool, **options: Any) -> Program:
         """Start a program on a running node. `options` are passed to `ContainerProgram`."""
-        require_state(self.driver, name, NodeState.RUNNING, "run a program on")
+        require_state(self, name, NodeState.RUNNING, "run a program on")
         options = {"stdin": stdin, "user": self.user(name), **options}
-        start = partial(containers.ContainerProgram, self.engine.client.api, self.get(name).id, argv)
+        start = partial(containers.ContainerProgram, self.engine.client.api, self.container(name).id, argv)
         return self.engine.request(f"run {argv[0]!r} on {name}", lambda: start(**options))
 
-    def exec(self, name: str, argv: Sequence[str], timeout: float) -> Output:
+    def exec(self, name: str, argv: Sequence[str], *, timeout: float = 30.0) -> Output:
         output = run_to_end(self.spawn(name, argv, stdin=False), timeout, f"`{' '.join(argv)}` on {name}")
         if output.code in (126, 127) and (error := _NOT_STARTED.match(output.stdout or output.stderr)):
             raise LabError(f"cannot run {argv[0]!r}: {error[0].decode('utf-8', 'replace').strip()}")
         return output
 
+    def open(self, name: str, argv: Sequence[str]) -> LineChannel:
+        return LineChannel(self.spawn(name, argv, stdin=True))
+
+    @property
+    def files(self) -> Files:
+        return ContainerFiles(self)
+
     def user(self, name: str) -> str:
         """Return the node's user if its container runs as root to mount a network volume, else an empty string."""
-        return f"{self.driver.topology.user}:0" if self._has_network_volume(name) else ""
+        return f"{self.topology.user}:0" if self._has_network_volume(name) else ""
 
     def _exec_as_root(self, name: str, argv: Sequence[str]) -> int:
         program = self.spawn(name, argv, stdin=False, user=containers.ROOT)
         return run_to_end(program, 30.0, f"`{' '.join(argv)}` on {name}").code
 
     def _has_network_volume(self, name: str) -> bool:
-        return self.driver.topology.network_volume_of(name) is not None
+        return self.topology.network_volume_of(name) is not None
 
 
 class ContainerFiles(Files):
-    """Files in containers. `state_path` returns the state directory of a node."""
+    """Files in containers."""
 
-    def __init__(self, nodes: NodeContainers, state_path: Callable[[str], str]) -> None:
-        super().__init__(nodes.driver)
-        self._nodes = nodes
-        self._engine = nodes.engine
-        self._state_path = state_path
+    _driver: ContainerDriver
 
     def state_path(self, name: str) -> str:
-        self._driver.topology.node(name)
-        return self._state_path(name)
+        return self._driver.state_path(name)
 
     def read(self, name: str, path: str) -> bytes:
         target = self._absolute(name, path)
-        container = self._nodes.get(name)
-        _, data = self._engine.request(f"read {path} of {name}", lambda: containers.fetch(container, target))
+        container = self._driver.container(name)
+        _, data = self._driver.engine.request(
+            f"read {path} of {name}", lambda: containers.fetch(container, target)
+        )
         if data is None:
             raise LabError(f"cannot read {path} of {name}: it is not a file")
         return data
@@ -267,13 +277,13 @@ class ContainerFiles(Files):
         An existing file keeps its owner and mode. A new file belongs to the topology's `user`, if it has one.
         """
         target = self._absolute(name, path)
-        container = self._nodes.get(name)
+        container = self._driver.container(name)
         parent, _, file = target.rpartition("/")
 
         def put() -> None:
             try:
                 info, _ = containers.fetch(container, target)
-            except self._engine.errors.NotFound:
+            except self._driver.engine.errors.NotFound:
                 info = tarfile.TarInfo(file)
                 if uid := self._driver.topology.user:
                     info.uid = uid
@@ -281,19 +291,19 @@ class ContainerFiles(Files):
                     info.mode = 0o600
             container.put_archive(parent, archive(info, data))
 
-        self._engine.request(f"write {path} of {name}", put)
+        self._driver.engine.request(f"write {path} of {name}", put)
 
     def exec_offline(self, name: str, argv: Sequence[str], *, timeout: float = 30.0) -> Output:
         """Run a program in a temporary container with the node's image and volumes."""
-        container = self._nodes.get(name)
+        container = self._driver.container(name)
         directory = self.state_path(name)
         if not containers.on_volume(container, directory):
             raise LabError(
                 f"{directory} of {name} is not on a volume, so it can be changed only while the node runs; "
                 "mount one there"
             )
-        engine = self._engine
-        user = self._nodes.user(name)
+        engine = self._driver.engine
+        user = self._driver.user(name)
         run = partial(
             containers.run_on_volumes, engine.client, container, argv, timeout, user, engine.labels()
         )
