@@ -19,9 +19,9 @@ from laila.lab import drivers, faults, workloads
 from laila.lab.drivers.base import Driver, NodeState
 from laila.lab.drivers.capabilities import Clients, Pausing
 from laila.lab.drivers.client_connection import OperationResult, RemoteClient
-from laila.lab.drivers.clients import ProgramClients, read_files
+from laila.lab.drivers.clients import read_files
 from laila.lab.drivers.compose.driver import ComposeDriver
-from laila.lab.drivers.docker.clients import CLIENT_DIR
+from laila.lab.drivers.docker.clients import CLIENT_DIR, ContainerClients
 from laila.lab.faults import fault_journal
 from laila.lab.faults.base import FaultContext
 from laila.lab.faults.schedule import FaultSpec
@@ -311,7 +311,7 @@ def test_the_pages_name_every_operation_and_workload() -> None:
 
 def test_only_a_topology_with_a_client_has_one() -> None:
     with pytest.raises(BadConfig, match=r"the topology 'replicated' has no \[client\]"):
-        ProgramClients(SimpleNamespace(topology=replicated()), None, None).open("node1")
+        ContainerClients(SimpleNamespace(topology=replicated()), None).open("node1")
 
 
 def test_two_files_of_one_name(tmp_path: Path) -> None:

@@ -18,8 +18,12 @@ from laila.lab.topology import HERE, ClientSpec
 from laila.system.line_channel import LineChannel, LocalProgram
 
 
-class ClientLauncher(abc.ABC):
-    """Starts a client on the node itself, which each kind of driver does differently."""
+class ProgramClients(Clients):
+    """Starts a client through `local` if it runs on this machine. Subclasses say how it gets onto a node."""
+
+    def __init__(self, driver: Driver, local: LocalPrograms) -> None:
+        self._driver = driver
+        self._local = local
 
     def actual_port(self, name: str, port: int) -> int:
         """Return the number that a declared port has on the node."""
@@ -29,18 +33,9 @@ class ClientLauncher(abc.ABC):
     def place_files(self, name: str, files: Mapping[str, bytes]) -> str:
         """Make the client's files available on a node, and return their directory."""
 
-    @abc.abstractmethod
     def open_on_node(self, name: str, argv: Sequence[str], environment: Mapping[str, str]) -> LineChannel:
         """Start a program on a node, with additional environment variables."""
-
-
-class ProgramClients(Clients):
-    """Starts a client through `local` if it runs on this machine, and otherwise through `launcher`."""
-
-    def __init__(self, driver: Driver, local: LocalPrograms, launcher: ClientLauncher) -> None:
-        self._driver = driver
-        self._launcher = launcher
-        self._local = local
+        return self._driver.open(name, with_marks(environment, argv))
 
     def open(self, name: str, number: int = 0) -> LineChannel:
         driver = self._driver
@@ -55,10 +50,15 @@ class ProgramClients(Clients):
             address = driver.client_address(name, port)
             argv, environment = client_command(spec, name, number, address, spec.directory)
             return self._local.open(name, argv, environment, spec.directory)
-        address = f"{LOOPBACK}:{self._launcher.actual_port(name, port)}"
-        directory = self._launcher.place_files(name, files)
+        address = f"{LOOPBACK}:{self.actual_port(name, port)}"
+        directory = self.place_files(name, files)
         argv, environment = client_command(spec, name, number, address, directory)
-        return self._launcher.open_on_node(name, argv, environment)
+        return self.open_on_node(name, argv, environment)
+
+
+def with_marks(marks: Mapping[str, str], argv: Sequence[str]) -> list[str]:
+    """Return a command that runs a program with these variables in its initial environment."""
+    return ["env", *(f"{name}={value}" for name, value in marks.items()), *argv]
 
 
 def read_files(spec: ClientSpec) -> dict[str, bytes]:

@@ -27,11 +27,11 @@ from laila.lab.drivers.base import (
     starting_node,
 )
 from laila.lab.drivers.capabilities import MAX_SDK_OUTPUT, Clients, Clocks, Pausing, SdkOutput
-from laila.lab.drivers.clients import ClientLauncher, LocalPrograms, ProgramClients, read_files
+from laila.lab.drivers.clients import LocalPrograms, ProgramClients, read_files
 from laila.lab.drivers.linux import clock_shift
 from laila.lab.drivers.node_cache import NodeCache
 from laila.lab.drivers.run_registry import Run
-from laila.lab.drivers.supervised import HELLO_TIMEOUT, SupervisorGone, with_marks
+from laila.lab.drivers.supervised import HELLO_TIMEOUT, SupervisorGone
 from laila.lab.remote.supervisor import NODE, RUN, SIGNAL_TIMEOUT, TOKEN
 from laila.lab.topology import BESIDE, Topology, VolumeSpec
 from laila.system.concurrency import wait_until
@@ -53,7 +53,7 @@ class HostedDriver(Driver):
         self._addresses = NodeCache[str]()
         self._local_clients = LocalPrograms(run.run_id)
         self._capabilities = {
-            Clients: ProgramClients(self, self._local_clients, HostedClientLauncher(self)),
+            Clients: HostedClients(self, self._local_clients),
             Pausing: HostedPausing(self),
             SdkOutput: HostedSdkOutput(self, local=self._local),
             Clocks: HostedClocks(self),
@@ -274,18 +274,14 @@ class HostedPausing(Pausing):
         self._driver.request(name, "resume")
 
 
-class HostedClientLauncher(ClientLauncher):
-    def __init__(self, driver: HostedDriver) -> None:
-        self._driver = driver
+class HostedClients(ProgramClients):
+    _driver: HostedDriver
 
     def actual_port(self, name: str, port: int) -> int:
         return self._driver.actual_port(name, port)
 
     def place_files(self, name: str, files: Mapping[str, bytes]) -> str:
         return f"{self._driver.root(name)}/nodes/{name}/client"  # `prepare` has put them there
-
-    def open_on_node(self, name: str, argv: Sequence[str], environment: Mapping[str, str]) -> LineChannel:
-        return self._driver.open(name, with_marks(environment, argv))
 
 
 class HostedSdkOutput(SdkOutput):

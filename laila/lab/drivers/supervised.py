@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable
 from typing import Any
 
 from laila.errors import LabError
@@ -101,8 +101,3 @@ class SupervisorClient:
 def _renew(client: RemoteClient, disconnected: threading.Event) -> None:
     while not disconnected.wait(LEASE / 4) and not client.gone:
         client.call("renew", timeout=LEASE / 4)
-
-
-def with_marks(marks: Mapping[str, str], argv: Sequence[str]) -> list[str]:
-    """Return a command that runs a program with these variables in its initial environment."""
-    return ["env", *(f"{name}={value}" for name, value in marks.items()), *argv]

@@ -12,7 +12,6 @@ from typing import Any
 from laila.errors import BadConfig, LabError
 from laila.lab.drivers.base import NodeAddress
 from laila.lab.drivers.capabilities import Clients, Clocks, Disks, DiskThrottling, SdkOutput, StateDisks
-from laila.lab.drivers.clients import ProgramClients
 from laila.lab.drivers.compose import attached
 from laila.lab.drivers.compose.commands import CommandAccess
 from laila.lab.drivers.compose.deployment import ComposeDeployment
@@ -26,7 +25,7 @@ from laila.lab.drivers.compose.source import ContainerSource
 from laila.lab.drivers.deployment import Deployment
 from laila.lab.drivers.docker import engine
 from laila.lab.drivers.docker.capabilities import container_capabilities
-from laila.lab.drivers.docker.clients import ContainerClientLauncher
+from laila.lab.drivers.docker.clients import ContainerClients
 from laila.lab.drivers.docker.containers import output_of
 from laila.lab.drivers.docker.nodes import ContainerDriver
 from laila.lab.drivers.docker.run_engine import LAB_MOUNTS
@@ -73,7 +72,7 @@ class ComposeDriver(ContainerDriver):
         self._capabilities = container_capabilities(
             self, self._project.storage, self._source.restart_by_policy
         )
-        self._capabilities[Clients] = ProgramClients(self, self._local_clients, ContainerClientLauncher(self))
+        self._capabilities[Clients] = ContainerClients(self, self._local_clients)
         self._capabilities[Deployment] = ComposeDeployment(self._project, self, self._source)
         if isinstance(self._source, attached.AttachedContainers):
             for capability in (Disks, StateDisks, DiskThrottling):

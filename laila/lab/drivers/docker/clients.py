@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from functools import partial
 
-from laila.lab.drivers.clients import ClientLauncher
+from laila.lab.drivers.clients import ProgramClients
 from laila.lab.drivers.docker import containers
 from laila.lab.drivers.docker.nodes import ContainerDriver
 from laila.system.line_channel import LineChannel
@@ -13,9 +13,8 @@ from laila.system.line_channel import LineChannel
 CLIENT_DIR = "/tmp/laila-lab"  # noqa: S108  inside a container
 
 
-class ContainerClientLauncher(ClientLauncher):
-    def __init__(self, driver: ContainerDriver) -> None:
-        self._driver = driver
+class ContainerClients(ProgramClients):
+    _driver: ContainerDriver
 
     def place_files(self, name: str, files: Mapping[str, bytes]) -> str:
         engine = self._driver.engine

@@ -26,10 +26,9 @@ from laila.lab.drivers.base import (
     topology_storage,
 )
 from laila.lab.drivers.capabilities import Clients, SdkOutput
-from laila.lab.drivers.clients import ProgramClients
 from laila.lab.drivers.docker import containers
 from laila.lab.drivers.docker.capabilities import container_capabilities
-from laila.lab.drivers.docker.clients import ContainerClientLauncher
+from laila.lab.drivers.docker.clients import ContainerClients
 from laila.lab.drivers.docker.engine import NODE_LABEL, find_image, tar_of
 from laila.lab.drivers.docker.nodes import ContainerDriver
 from laila.lab.drivers.docker.run_engine import CLOCKS_DIR, FILES_DIR, SDK_DIR, tmpfs_options
@@ -48,7 +47,7 @@ class DockerDriver(ContainerDriver):
     def __init__(self, run: Run, topology: Topology) -> None:
         super().__init__(run, topology)
         self._capabilities = container_capabilities(self, partial(topology_storage, self))
-        self._capabilities[Clients] = ProgramClients(self, self._local_clients, ContainerClientLauncher(self))
+        self._capabilities[Clients] = ContainerClients(self, self._local_clients)
         self._sdk_volume = SdkVolume(self.engine)
         self._capabilities[SdkOutput] = self._sdk_volume
 

@@ -3,19 +3,18 @@
 from __future__ import annotations
 
 import secrets
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from typing import Any
 
 from laila.errors import LabError
 from laila.lab.drivers.base import Driver
 from laila.lab.drivers.capabilities import Clients
-from laila.lab.drivers.clients import ClientLauncher, client_command, read_files
+from laila.lab.drivers.clients import LocalPrograms, ProgramClients, client_command, read_files, with_marks
 from laila.lab.drivers.kubernetes import pod_status
 from laila.lab.drivers.kubernetes.cluster import write_file
 from laila.lab.drivers.kubernetes.helpers import DIRECTORY, HelperPods
 from laila.lab.drivers.kubernetes.manifests import Object
 from laila.lab.drivers.kubernetes.pods import NodePods
-from laila.lab.drivers.supervised import with_marks
 from laila.lab.topology import ClientSpec
 from laila.system.host_port import format_address
 from laila.system.line_channel import LineChannel
@@ -25,11 +24,11 @@ _NOBODY = 65534
 _PURPOSE = "the clients"
 
 
-class PodClientLauncher(ClientLauncher):
-    """Starts clients with `where = "beside"`."""
+class PodClients(ProgramClients):
+    """Starts clients with `where = "beside"` or `"here"`."""
 
-    def __init__(self, driver: Driver, pods: NodePods) -> None:
-        self._driver = driver
+    def __init__(self, driver: Driver, local: LocalPrograms, pods: NodePods) -> None:
+        super().__init__(driver, local)
         self._pods = pods
 
     def place_files(self, name: str, files: Mapping[str, bytes]) -> str:
@@ -41,9 +40,6 @@ class PodClientLauncher(ClientLauncher):
                 f'{error}; without a shell and a writable /tmp, use where = "pod" or "here"'
             ) from error
         return _ON_NODE
-
-    def open_on_node(self, name: str, argv: Sequence[str], environment: Mapping[str, str]) -> LineChannel:
-        return self._driver.open(name, with_marks(environment, argv))
 
 
 class ClientPod(Clients):

@@ -42,10 +42,10 @@ from laila.lab.drivers.capabilities import (
     Shells,
     StateDisks,
 )
-from laila.lab.drivers.clients import LocalPrograms, ProgramClients
+from laila.lab.drivers.clients import LocalPrograms
 from laila.lab.drivers.deployment import Deployment
 from laila.lab.drivers.kubernetes.capabilities import PodAgents, PodPackets, PodRelays
-from laila.lab.drivers.kubernetes.clients import ClientPod, PodClientLauncher
+from laila.lab.drivers.kubernetes.clients import ClientPod, PodClients
 from laila.lab.drivers.kubernetes.cluster import Cluster, PodProgram, spec_of, write_file
 from laila.lab.drivers.kubernetes.containers import PodContainers, PodSignals
 from laila.lab.drivers.kubernetes.deployment import PodDeployment
@@ -149,8 +149,7 @@ class KubernetesDriver(Driver):
         signals = PodSignals(self._containers, self._machines)
         packets = PodPackets(self.topology, pods, self._machines, self._forwards, self._client_pod)
         self._capabilities = {
-            Clients: self._client_pod
-            or ProgramClients(self, self._local_clients, PodClientLauncher(self, pods)),
+            Clients: self._client_pod or PodClients(self, self._local_clients, pods),
             Restarts: self._containers,
             Killing: signals,
             Pausing: signals,

@@ -20,9 +20,10 @@ from types import SimpleNamespace
 from typing import Any, ClassVar, TypeVar
 
 from laila.errors import BadConfig, LabError
+from laila.lab.drivers.clients import with_marks
 from laila.lab.drivers.remote_program import remote_program
 from laila.lab.drivers.ssh import connection
-from laila.lab.drivers.supervised import SupervisorClient, with_marks
+from laila.lab.drivers.supervised import SupervisorClient
 from laila.lab.remote.program import ARCHIVE, FAULT_AGENT, OPTIONS, SUPERVISOR
 from laila.lab.remote.supervisor import HELPER, LEASE, RUN, TOKEN
 from laila.lab.topology import HostSpec, Topology, VolumeSpec
