@@ -30,23 +30,13 @@ class ProcessMounts(Mounts):
         return volume_mounts.unavailable_reason()
 
 
-class ProcessStateDisks(StateDisks):
+class ProcessDisks(Disks, StateDisks):
     def __init__(self, driver: Driver) -> None:
         self.devices = disks.LoopDisks(driver.run.path / "disks", driver.topology.state_mib)
         self._driver = driver
 
     def why_unusable(self) -> str:
         return disks.no_disks_reason(self._driver.run, self._driver.topology)
-
-
-class ProcessDisks(Disks):
-    def __init__(self, driver: Driver, state_disks: StateDisks) -> None:
-        self.devices = state_disks.devices
-        self._driver = driver
-        self._state_disks = state_disks
-
-    def why_unusable(self) -> str:
-        return self._state_disks.why_unusable()
 
     def storage(self, names: Collection[str]) -> list[DataDirectory]:
         return topology_storage(self._driver, names)

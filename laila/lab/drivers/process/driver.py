@@ -43,7 +43,6 @@ from laila.lab.drivers.process.capabilities import (
     ProcessDiskThrottling,
     ProcessLimits,
     ProcessMounts,
-    ProcessStateDisks,
     control_group,
 )
 from laila.lab.drivers.process.proxy import CONTROL
@@ -84,13 +83,13 @@ class ProcessDriver(HostedDriver):
         self._proxy: subprocess.Popen[bytes] | None = None
         self._link_ports: dict[str, dict[str, int]] = dict(run.facts.get("link_ports", {}))
         self._links = ProxyControlClient(self._supervisor.root / "links" / CONTROL, self._link_ports)
-        self._disks = ProcessStateDisks(self)
+        self._disks = ProcessDisks(self)
         self._capabilities |= {
             Links: self._links,
             Relays: Relays(),
             Packets: _NO_PACKETS,
             Mounts: ProcessMounts(),
-            Disks: ProcessDisks(self, self._disks),
+            Disks: self._disks,
             StateDisks: self._disks,
             DiskThrottling: ProcessDiskThrottling(self, self._disks),
             ResourceLimits: ProcessLimits(self),
