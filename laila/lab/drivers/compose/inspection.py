@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from laila.errors import LabError
 from laila.lab.drivers.capabilities import Capability
+from laila.lab.drivers.compose.services import environment_of
 from laila.lab.drivers.docker.containers import fetch
 from laila.lab.drivers.docker.nodes import ContainerDriver
 
@@ -27,8 +28,7 @@ class Inspection(Capability):
 
     def environment(self, name: str) -> dict[str, str]:
         """Return the container's variables, including those of its image."""
-        entries = self._driver.container(name).attrs["Config"].get("Env") or ()
-        return dict(entry.split("=", 1) for entry in entries if "=" in entry)
+        return environment_of(self._driver.container(name))
 
     def read_file(self, name: str, path: str) -> bytes:
         """Return a file of the container; nothing if the path is not a regular file."""

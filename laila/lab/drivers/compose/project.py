@@ -228,16 +228,13 @@ class ComposeProject:
     def _missing_images(self, table: Table) -> list[str]:
         """The images that the engine does not have. The error of a failed pull may name only a registry."""
         missing = []
-        errors = self._engine.errors
         for image in sorted(
             {service["image"] for service in table["services"].values() if service.get("image")}
         ):
             if image.startswith(f"{REPOSITORY}:"):  # the error is that of its build
                 continue
-            with suppress(errors.DockerException, OSError):
-                try:
-                    self._engine.client.images.get(image)
-                except errors.NotFound:
+            with suppress(LabError):
+                if find_image(self._engine.client, image) is None:
                     missing.append(image)
         return missing
 
@@ -387,13 +384,7 @@ class ComposeProject:
             compose_disks.name_volumes(table, service, self._image_volumes(table, service), engine.labels())
         nodes = {service: (name, topology.node(name).state) for service, name in names.items()}
         plan = compose_disks.plan(table, nodes)
-        owner = (topology.user, 0, 0o770 if topology.user else 0o777)
-        disk_names = list(plan.disks.values())
-        if (
-            why := engine.remote_reason
-            or disks.unavailable_reason()
-            or engine.disks.create(disk_names, *owner)
-        ):
+        if why := engine.create_disks(list(plan.disks.values()), 0o770 if topology.user else 0o777):
             record(self._driver, disks={"kind": disks.DIRECTORY, "why": why})
             return
         for volume, disk in plan.disks.items():
@@ -439,10 +430,6 @@ class ComposeProject:
         return nodes | {other: f"{other}.service" if other in nodes.values() else other for other in others}
 
 
-def _health_checks(table: Table) -> list[Table]:
-    return [service["healthcheck"] for service in table["services"].values() if service.get("healthcheck")]
-
-
 def _subnets(pools: Sequence[Mapping[str, str]] | None, key: str) -> list[Any]:
     """The subnets of a network's address pools. Compose reports those that are invalid."""
     with suppress(ValueError):
@@ -469,7 +456,7 @@ def adapt_to_engine(table: Table, client: Any) -> None:
     internal = any((network or {}).get("internal") for network in (table.get("networks") or {}).values())
     if internal and (why := podman.blocked_networks(client)):
         raise LabError(why)
-    for check in _health_checks(table):
+    for check in filter(None, (service.get("healthcheck") for service in table["services"].values())):
         if not has_start_interval(client):
             check.pop("start_interval", None)
         if "test" in check:

@@ -24,6 +24,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 from laila.errors import LabError
 from laila.lab.drivers.capabilities import Interface, PublishedPort
 from laila.lab.drivers.docker.engine import tar_of
+from laila.lab.drivers.docker.job_container import first_address
 from laila.lab.drivers.linux.cgroups import Usage
 from laila.lab.topology import Topology
 from laila.system.concurrency import wait_until
@@ -124,15 +125,7 @@ def host_of(engine: Any, container: Any) -> str:
         return "127.0.0.1"
     if mode.startswith("container:"):
         return host_of(engine, engine.containers.get(mode.partition(":")[2]))
-    networks = [
-        network for _, network in sorted((container.attrs["NetworkSettings"]["Networks"] or {}).items())
-    ]
-    addresses = [network.get(key) for key in ("IPAddress", "GlobalIPv6Address") for network in networks]
-    if not (address := next(filter(None, addresses), "")):
-        raise LabError(
-            f"the container {container.name} has no address: it is not running, or not on any network"
-        )
-    return str(address)
+    return first_address(container, "IPAddress", "GlobalIPv6Address")
 
 
 def published(container: Any, port: int, machine: str) -> str:

@@ -119,11 +119,7 @@ class DockerDriver(ContainerDriver):
                 engine.create_volume(f"state-{name}")
             return
         shared = [volume.disk for volume in self.topology.disk_volumes]
-        why = (
-            engine.remote_reason
-            or disks.unavailable_reason()
-            or engine.disks.create([*names, *shared], self.topology.user, 0, 0o770)
-        )
+        why = engine.create_disks([*names, *shared], 0o770)
         for name in names:
             engine.create_volume(
                 f"state-{name}", tmpfs_options(size, self.topology.user) if why else engine.disk_options(name)

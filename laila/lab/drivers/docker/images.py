@@ -24,7 +24,9 @@ from laila.errors import LabError
 from laila.lab.drivers import run_registry
 from laila.lab.drivers.docker.engine import find_image
 from laila.lab.topology.image_recipe import ImageRecipe
+from laila.system.concurrency import wait_until
 from laila.system.display import terminal
+from laila.system.files.durable_files import try_flock
 
 BASE_VARIABLE = "LAILA_BASE_IMAGE"
 DEFAULT_BASE = "python:3.13-slim"
@@ -186,16 +188,9 @@ def _follow(process: subprocess.Popen[bytes], log: Path) -> str:
 def _build_lock(image: str) -> Iterator[None]:
     """Wait for this user's other builds of an image. This only saves work: concurrent builds give the same image."""
     with (run_registry.home() / f"{_repository(image)}.lock").open("w") as file:
-        deadline = time.monotonic() + TIMEOUT
-        announced = False
-        while time.monotonic() < deadline:
-            with suppress(BlockingIOError):
-                fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-                break
-            if not announced:
-                _report(f"waiting for another run to build {image}")
-                announced = True
-            time.sleep(0.1)
+        if not try_flock(file.fileno(), fcntl.LOCK_EX):
+            _report(f"waiting for another run to build {image}")
+            wait_until(lambda: try_flock(file.fileno(), fcntl.LOCK_EX), TIMEOUT, interval=0.1)
         yield
 
 

@@ -96,11 +96,11 @@ class JobContainer:
             if ours.id == theirs.id or _mode(ours) == _mode(theirs) == "host":
                 return "127.0.0.1"
             if _mode(theirs) == "host":  # the engine's machine is the gateway of each bridge
-                return _first_address(ours, "Gateway")
+                return first_address(ours, "Gateway")
             shared = _networks(theirs).keys() & _networks(ours).keys()
             if shared or _mode(ours) == "host":
-                return _first_address(theirs, "IPAddress", "GlobalIPv6Address", among=shared)
-            address = _first_address(theirs, "IPAddress", "GlobalIPv6Address")
+                return first_address(theirs, "IPAddress", "GlobalIPv6Address", among=shared)
+            address = first_address(theirs, "IPAddress", "GlobalIPv6Address")
             self._join(
                 ours,
                 next(endpoint for endpoint in _networks(theirs).values() if address in endpoint.values()),
@@ -146,7 +146,8 @@ def _networks(container: Any) -> dict[str, Any]:
     return dict(sorted((container.attrs["NetworkSettings"]["Networks"] or {}).items()))
 
 
-def _first_address(container: Any, *keys: str, among: Any = ()) -> str:
+def first_address(container: Any, *keys: str, among: Any = ()) -> str:
+    """Return the first address under these keys, by default on any network. Raises LabError if there is none."""
     endpoints = [endpoint for name, endpoint in _networks(container).items() if not among or name in among]
     for address in filter(None, (endpoint.get(key) for key in keys for endpoint in endpoints)):
         return str(address)

@@ -10,7 +10,7 @@ import importlib
 import logging
 import platform
 import time
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import asdict
 from functools import cached_property
@@ -135,14 +135,8 @@ class RunEngine:
         if self._driver.run.path.is_dir():  # `laila lab doctor` registers no run, and must change nothing
             ImageBuilder(self.client).ensure(recipe)
 
-    def build_images(self, images: Collection[str]) -> None:
-        """Bring those of these images up to date for which the system has a recipe. Raises LabError."""
-        for name, recipe in self._topology.image_recipes.items():
-            if name in images:
-                self.ensure_image(recipe)
-
     def build_missing_images(self, images: Collection[str]) -> None:
-        """Like `build_images`, but keep those that exist, because a deployment may run them. Raises LabError."""
+        """Build those images that are missing. The others stay, because a deployment may run them. Raises LabError."""
         for name, recipe in self._topology.image_recipes.items():
             if name not in images:
                 continue
@@ -154,8 +148,10 @@ class RunEngine:
                 )
 
     def require_images(self) -> None:
-        """Raise LabError if one of the topology's images is missing and cannot be built."""
-        self.build_images(self._topology.images)
+        """Bring the topology's images up to date. Raises LabError if one is missing and cannot be built."""
+        for name, recipe in self._topology.image_recipes.items():
+            if name in self._topology.images:
+                self.ensure_image(recipe)
         for image in self._topology.images:
             if engine.find_image(self.client, image) is None:
                 raise LabError(engine.missing_image(image))
@@ -169,6 +165,11 @@ class RunEngine:
             name, driver_opts=podman.volume_options(self.client, options), labels=self.labels()
         )
         return name
+
+    def create_disks(self, names: Sequence[str], mode: int) -> str:
+        """Create disks that belong to the topology's user. Returns why that is impossible, or an empty string."""
+        reason = self.remote_reason or disks.unavailable_reason()
+        return reason or self.disks.create(names, self._topology.user, 0, mode)
 
     def disk_options(self, disk: str) -> dict[str, str]:
         """Attach a disk, and return the options of a volume on it."""
