@@ -168,11 +168,8 @@ class ContainerPackets(Packets):
         return tuple(sorted(gateways | local_addresses.assigned()))
 
     def ips(self, name: str) -> tuple[str, ...]:
-        networks = (
-            (self._driver.recent(name) or self._driver.container(name))
-            .attrs["NetworkSettings"]["Networks"]
-            .values()
-        )
+        container = self._driver.recent(name) or self._driver.container(name)
+        networks = container.attrs["NetworkSettings"]["Networks"].values()
         addresses = [network.get(key) for network in networks for key in ("IPAddress", "GlobalIPv6Address")]
         if not any(addresses):
             raise LabError(f"{name} has no address: it is not running, or not on any network")
@@ -336,11 +333,10 @@ class ContainerStateDisks(StateDisks):
         self._driver = driver
 
     def why_unusable(self) -> str:
-        run = self._driver.run
-        topology = self._driver.topology
-        if disks.pending(run, topology) and self._driver.engine.remote_reason:
-            return self._driver.engine.remote_reason
-        return disks.no_disks_reason(run, topology)
+        driver = self._driver
+        if disks.pending(driver.run, driver.topology) and driver.engine.remote_reason:
+            return driver.engine.remote_reason
+        return disks.no_disks_reason(driver.run, driver.topology)
 
 
 class ContainerDiskThrottling(DiskThrottling):

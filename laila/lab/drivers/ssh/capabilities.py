@@ -3,26 +3,25 @@
 from __future__ import annotations
 
 import ipaddress
-from collections.abc import Callable
 
 from laila.errors import LabError
-from laila.lab.drivers.base import Driver, NodeState, record, unsupported_reason
+from laila.lab.drivers.base import NodeState, record, unsupported_reason
 from laila.lab.drivers.capabilities import Agents, Mounts, Packets, Unsupported
+from laila.lab.drivers.hosted import HostedDriver
 from laila.lab.drivers.ssh.host import SshHost, SshHosts
 from laila.lab.topology import Topology
 from laila.system.line_channel import LineChannel
 
 
 class SshAgents(Agents):
-    """Agents with a lease of ten seconds. `root` returns the run's directory on the host of a node."""
+    """Agents with a lease of ten seconds."""
 
-    def __init__(self, driver: Driver, hosts: SshHosts, root: Callable[[str], str]) -> None:
+    def __init__(self, driver: HostedDriver, hosts: SshHosts) -> None:
         self._driver = driver
         self._hosts = hosts
-        self._root = root
 
     def open(self, name: str) -> LineChannel:
-        root = self._root(name)
+        root = self._driver.root(name)
         host = self._hosts.of(name)
         if reason := unsupported_reason(self._driver, Packets):
             raise LabError(f"no fault agent for {name}: {reason}")

@@ -57,7 +57,7 @@ class SshDriver(HostedDriver):
         self._hosts = SshHosts(topology, run.run_id)
         self._volumes = SshVolumes(topology, self._hosts, run.run_id)
         self._capabilities |= {
-            Agents: SshAgents(self, self._hosts, self.root),
+            Agents: SshAgents(self, self._hosts),
             Packets: SshPackets(topology, self._hosts),
             Mounts: SshMounts(topology, self._hosts),
             Disks: _NO_DISKS,
