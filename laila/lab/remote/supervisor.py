@@ -37,7 +37,7 @@ from typing import Any, TypeVar
 from laila.lab.remote import proc
 from laila.lab.remote.proc import PROC, ProcessInfo, process_info, start_time
 from laila.lab.remote.program import ARCHIVE, FAULT_AGENT, FILE, SUPERVISOR, command
-from laila.system.json_lines import LineServer, describe_error, write_stdout
+from laila.system.json_lines import LineServer, write_stdout
 
 T = TypeVar("T")
 
@@ -725,7 +725,7 @@ def undo_faults(root: Path) -> None:
 
 def serve(host: Host) -> None:
     """Answer requests until the input ends. End the controller's faults then, and whenever its lease expires."""
-    server = LineServer(host.execute, describe, max_line=_MAX_REQUEST)
+    server = LineServer(host.execute, max_line=_MAX_REQUEST)
     try:
         while True:
             signal.alarm(IDLE_TIMEOUT)
@@ -736,14 +736,6 @@ def serve(host: Host) -> None:
             server.feed(data)
     finally:
         host.recover()
-
-
-def describe(error: Exception) -> dict[str, Any]:
-    return (
-        {"code": "Refused", "message": str(error)}
-        if isinstance(error, SupervisorError)
-        else describe_error(error)
-    )
 
 
 def write_line(line: str) -> None:
