@@ -7,10 +7,8 @@ name. A node has a role if the command exits with 0, or the function returns a t
 from __future__ import annotations
 
 import re
-import threading
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
-from concurrent.futures import Future
 from contextvars import ContextVar
 from dataclasses import replace
 from functools import partial
@@ -22,6 +20,7 @@ from laila.lab.faults.base import FaultContext, NodeFault, Option, Unrecovered
 from laila.lab.faults.schedule import HEALED, HOOK, FaultSpec
 from laila.lab.remote.supervisor import last_line
 from laila.system.concurrency import in_parallel, wait_until
+from laila.system.files.bounded_calls import BoundedCalls, NoResponse
 from laila.system.line_channel import Output
 
 EVERY = "every-"
@@ -230,17 +229,7 @@ def _failure(output: Output) -> str:
 
 def _call(function: Callable[[str], object], node: str, timeout: float) -> object:
     """Call the user's function in a thread, which is abandoned after `timeout` seconds. Raises TimeoutError then."""
-    result: Future[object] = Future()
-
-    def work() -> None:
-        try:
-            result.set_result(function(node))
-        except BaseException as error:  # pytest.fail does not raise an Exception
-            result.set_exception(error)
-
-    thread = threading.Thread(target=work, name=f"a role or hook of {node}", daemon=True)
-    thread.start()
-    thread.join(timeout)
-    if not result.done():
-        raise TimeoutError(f"the function did not return within {timeout:g} s")
-    return result.result()
+    try:
+        return BoundedCalls(f"a role or hook of {node}").run(partial(function, node), timeout)
+    except NoResponse:
+        raise TimeoutError(f"the function did not return within {timeout:g} s") from None
