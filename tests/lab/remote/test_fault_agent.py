@@ -194,8 +194,10 @@ def test_a_dropped_peer_is_silent_both_ways_and_the_others_are_not(crew: list[Ag
     assert [arrived(a, b, "out00000"), arrived(b, a, "in000000")] == [0, 0]
     assert [a.dials(c, 5), c.dials(a, 5), b.dials(c, 5)] == ["connected"] * 3
     assert a.packets("cut1") >= 2
-    assert a.must("clear", fault="cut1") == {"found": True}
-    assert a.must("clear", fault="cut1") == {"found": False}
+    assert a.must("left")["faults"] == ["cut1"]
+    for _ in range(2):  # once more is no error
+        a.must("clear", fault="cut1")
+        assert a.must("left")["faults"] == []
     assert a.dials(b, 5) == "connected"
 
 
@@ -224,8 +226,7 @@ def test_the_sinks_of_two_agents_in_one_network_have_probe_ports(crew: list[Agen
 
 def arrived(near: Agent, far: Agent, tag: str, count: int = 100, least: Callable[[], int] = lambda: 0) -> int:
     """`least` are waited for: the thread that counts may get no processor for longer than the pause here."""
-    sent = near.must("burst", host=far.place.ip, port=far.sink(), tag=tag, count=count)
-    assert sent["sent"] == count
+    near.must("burst", host=far.place.ip, port=far.sink(), tag=tag, count=count)
     wait_until(lambda: far.must("sink", tag=tag)["arrived"] >= least(), "the datagrams")
     seen = -1
     while (now := int(far.must("sink", tag=tag)["arrived"])) != seen:
@@ -375,21 +376,25 @@ def test_a_directory_is_covered_for_one_node_alone(
     crew: list[Agent], places: list[Place], directory: str
 ) -> None:
     a = crew[0]
-    assert a.must("cover", fault="gone", path=directory)["depth"] == 2
+    a.must("cover", fault="gone", path=directory)
+    assert a.must("mounts", path=directory)["depth"] == 2
     assert places[0].run("ls", directory) == ""
     with pytest.raises(AssertionError, match="Read-only file system"):
         places[0].run("touch", f"{directory}/new")
     assert Path(directory, "file").read_text(encoding="utf-8") == "kept", "nobody else sees it"
-    assert a.must("uncover", path=directory, depth=1)["depth"] == 1
+    a.must("uncover", path=directory, depth=1)
+    assert a.must("mounts", path=directory)["depth"] == 1
     assert places[0].run("cat", f"{directory}/file") == "kept"
-    assert a.must("uncover", path=directory, depth=1)["depth"] == 1, "once more is no error"
+    a.must("uncover", path=directory, depth=1)
+    assert a.must("mounts", path=directory)["depth"] == 1, "once more is no error"
 
 
 def test_a_directory_is_read_only_until_it_is_cleared(
     crew: list[Agent], places: list[Place], directory: str
 ) -> None:
     a = crew[0]
-    assert a.must("remount", fault="ro", path=directory)["depth"] == 2
+    a.must("remount", fault="ro", path=directory)
+    assert a.must("mounts", path=directory)["depth"] == 2
     assert places[0].run("cat", f"{directory}/file") == "kept"
     with pytest.raises(AssertionError, match="Read-only file system"):
         places[0].run("touch", f"{directory}/new")
@@ -416,7 +421,8 @@ def test_another_agent_uncovers_what_a_killed_one_left(
     first.end(signal.SIGKILL)
     assert places[0].run("ls", directory) == ""
     second = Agent(places[0])
-    assert second.must("uncover", path=directory, depth=1)["depth"] == 1
+    second.must("uncover", path=directory, depth=1)
+    assert second.must("mounts", path=directory)["depth"] == 1
     second.close()
     assert places[0].run("cat", f"{directory}/file") == "kept"
 
@@ -450,7 +456,8 @@ def test_everything_is_undone_at_its_end(places: list[Place], clean: None, how: 
 
 def test_a_lease_that_is_renewed_does_not_run_out(places: list[Place], clean: None) -> None:
     agent = Agent(places[0], lease=2.0)
-    assert agent.must("lease", seconds=60.0)["seconds"] == 60.0
+    agent.must("lease", seconds=60.0)
+    assert agent.must("hello")["lease"] == 60.0
     agent.drop("kept", places[1].ip)
     time.sleep(2.5)
     assert "LAILA-kept" in places[0].rules()
@@ -483,7 +490,7 @@ def test_another_agent_clears_what_a_killed_one_left(places: list[Place], clean:
     second = Agent(places[0])
     assert second.must("left")["faults"] == ["e1", "e2", "e3"]
     for fault in ("e1", "e2", "e3"):
-        assert second.must("clear", fault=fault) == {"found": True}
+        second.must("clear", fault=fault)
     assert places[0].rules() == ""
     second.close()
 

@@ -62,7 +62,7 @@ class Agent(Probes):
             write_stdout(data)
 
     def execute(self, request: dict[str, Any]) -> Any:
-        """Run an operation, and return its result. Raises AgentError."""
+        """Run an operation, and return its result, if it has one. Raises AgentError."""
         if request.get("op") not in OPERATIONS:
             raise AgentError(f"unknown operation {request.get('op')!r}; choose from {', '.join(OPERATIONS)}")
         operation = getattr(self, request["op"])
@@ -85,19 +85,17 @@ class Agent(Probes):
         here = dict(socket.if_nameindex())
         return self._devices.keys() <= here.keys() or len(here) > 1
 
-    def lease(self, seconds: float) -> dict[str, Any]:
+    def lease(self, seconds: float) -> None:
         """Renew the lease for `seconds` from now, or forever with 0. When it expires, everything is undone."""
         if not self.detached:  # a renewal that was in flight would end a detached agent
             self.ends = time.monotonic() + (seconds or float("inf"))
             self.leased = seconds
-        return {"seconds": seconds}
 
-    def detach(self, seconds: float) -> dict[str, Any]:
+    def detach(self, seconds: float) -> None:
         """Continue without input for `seconds` from now."""
         self.lease(0.0)
         self.ends = time.monotonic() + seconds
         self.detached = True
-        return {"seconds": seconds}
 
     # -- the tunnel
 
@@ -106,11 +104,10 @@ class Agent(Probes):
         paths = unix_listeners() if self.pid else []
         return {"listeners": [row[:2] for row in tcp_sockets(listening=True)] + [[path, 0] for path in paths]}
 
-    def tunnel(self, connection: int, host: str, port: int = 0) -> dict[str, Any]:
+    def tunnel(self, connection: int, host: str, port: int = 0) -> None:
         """Connect to a listener, and carry its bytes as the stream with the number `connection`."""
         self.streams.add(connection, dial(self.pid, host, port))
         self.streams.start(connection)
-        return {}
 
     # -- the network
 
@@ -127,13 +124,12 @@ class Agent(Probes):
                 self._undo(name)
                 raise
 
-    def filter(self, fault: str, rules: list[str]) -> dict[str, Any]:
+    def filter(self, fault: str, rules: list[str]) -> None:
         """Replace this fault's iptables rules with these. No packet slips through in between."""
         with self._changing(fault):
             if fault in self.holds:
                 self._undo(fault)
             self._tables.install(fault, "filter", ["INPUT", "OUTPUT"], rules)
-        return {"rules": len(rules)}
 
     def hold(
         self, fault: str, rules: list[str], ms: float = 0.0, jitter_ms: float = 0.0, kbit: float = 0.0
@@ -163,13 +159,10 @@ class Agent(Probes):
         counts = self._tables.packets(fault)
         return {"packets": counts.pop("", 0), "counted": counts}
 
-    def clear(self, fault: str) -> dict[str, Any]:
-        """Undo a fault completely, even if another agent injected it.
-
-        `found` says whether there was anything to undo.
-        """
+    def clear(self, fault: str) -> None:
+        """Undo a fault completely, even if another agent injected it."""
         with self._lock:
-            return {"found": self._undo(fault)}
+            self._undo(fault)
 
     def left(self) -> dict[str, Any]:
         """Faults that still have a chain in the kernel."""
@@ -196,23 +189,23 @@ class Agent(Probes):
         with mounts_of(self._inside()) as known:
             return {"depth": len(mounts_at(known, path))}
 
-    def cover(self, fault: str, path: str) -> dict[str, Any]:
+    def cover(self, fault: str, path: str) -> None:
         """Mount an empty read-only directory over `path`."""
-        return self._mount(fault, "cover", path)
+        self._mount(fault, "cover", path)
 
-    def remount(self, fault: str, path: str) -> dict[str, Any]:
+    def remount(self, fault: str, path: str) -> None:
         """Mount `path` over itself, read-only. Files that are open for writing stay writable."""
-        return self._mount(fault, "remount", path)
+        self._mount(fault, "remount", path)
 
-    def _mount(self, fault: str, action: str, path: str) -> dict[str, Any]:
+    def _mount(self, fault: str, action: str, path: str) -> None:
         with self._changing(fault):
             self._mounts.append((fault, path, self.mounts(path)["depth"]))
-            return in_mounts(self._inside(), action, path)
+            in_mounts(self._inside(), action, path)
 
-    def uncover(self, path: str, depth: int) -> dict[str, Any]:
+    def uncover(self, path: str, depth: int) -> None:
         """Remove mounts at `path`, including another agent's, until `depth` are left."""
         with self._lock:
-            return in_mounts(self._inside(), "uncover", path, depth)
+            in_mounts(self._inside(), "uncover", path, depth)
 
     def _inside(self) -> int:
         """The process whose mounts are changed. Raises AgentError when there is none."""
@@ -240,22 +233,16 @@ class Agent(Probes):
                         time.sleep(0.2)
         return failed
 
-    def _undo(self, name: str) -> bool:
-        """Undo a fault, and return whether there was anything to undo.
-
-        The process that holds packets is stopped after the rule that feeds it has been removed.
-        """
-        removed = [self._tables.remove(name)]
+    def _undo(self, name: str) -> None:
+        """Undo a fault. The process that holds packets is stopped after the rule that feeds it has been removed."""
+        self._tables.remove(name)
         if name in self.holds:
             self.holds.pop(name).end()
-            removed.append(True)
         for entry in [mount for mount in reversed(self._mounts) if mount[0] == name]:
             if self.alive:
                 in_mounts(self.pid, "uncover", *entry[1:])
             self._mounts.remove(entry)
-            removed.append(True)
         self._journal.pop(name, None)
-        return any(removed)
 
     @property
     def idle(self) -> bool:

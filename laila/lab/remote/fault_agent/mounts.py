@@ -18,16 +18,13 @@ from laila.lab.remote.fault_agent.system import (
 from laila.lab.remote.program import FILE
 
 
-def in_mounts(pid: int, action: str, place: str, depth: int = 0) -> dict[str, Any]:
+def in_mounts(pid: int, action: str, place: str, depth: int = 0) -> None:
     """Call `mount` in the mount namespace of a process."""
-    return {"depth": int(run(child("mount", pid, action, place, depth), name=f"{action} {place}"))}
+    run(child("mount", pid, action, place, depth), name=f"{action} {place}")
 
 
 def mount(pid: int, action: str, place: str, depth: int) -> None:
-    """Cover a directory with an empty one, remount it read-only, or uncover it until `depth` mounts are left.
-
-    Prints the number of mounts at that path.
-    """
+    """Cover a directory with an empty one, remount it read-only, or uncover it until `depth` mounts are left."""
     libc = ctypes.CDLL(None, use_errno=True)
     path = os.fsencode(place)
 
@@ -61,7 +58,6 @@ def mount(pid: int, action: str, place: str, depth: int) -> None:
                         raise
         while action == "uncover" and len(mounts_at(known, place)) > depth:
             system("umount2", path, 2 | 8)  # DETACH NOFOLLOW
-        print(len(mounts_at(known, place)))
 
 
 def mounts_of(pid: int) -> IO[str]:

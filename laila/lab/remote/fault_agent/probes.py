@@ -121,7 +121,6 @@ class Probes:
         If `connection` is a positive number, chosen by the caller, the connection stays open. The next probe with that
         number reuses it, unless it was reset.
         """
-        began = time.monotonic()
         took = list[float]()
         sock = self._kept.pop(connection, None)
         try:
@@ -143,16 +142,15 @@ class Probes:
             self._kept[connection] = sock
         elif sock:
             sock.close()
-        return {"outcome": message, "seconds": time.monotonic() - began, "trips": took}
+        return {"outcome": message, "trips": took}
 
-    def hang_up(self, connection: int) -> dict[str, Any]:
+    def hang_up(self, connection: int) -> None:
         """Close a connection that `probe` has kept open."""
         if connection not in self._kept:
             raise AgentError(f"there is no connection {connection}")
         self._kept.pop(connection).close()
-        return {}
 
-    def burst(self, host: str, port: int, tag: str, count: int = 100) -> dict[str, Any]:
+    def burst(self, host: str, port: int, tag: str, count: int = 100) -> None:
         """Send `count` evenly spaced datagrams with `tag`."""
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
         began = time.monotonic()
@@ -162,7 +160,6 @@ class Probes:
                     sending.sendto(tag.encode() + b"x" * 56, (host, port))
                 if (ahead := began + number / BURST_RATE - time.monotonic()) > 0.002:
                     time.sleep(ahead)
-        return {"sent": count}
 
     def connections(self) -> dict[str, Any]:
         """Established TCP connections: local address, local port, peer address, peer port."""

@@ -81,8 +81,8 @@ class Tables:
             self._change(program, table, lines)
             existing.add((program, table))
 
-    def remove(self, name: str) -> bool:
-        """Remove the chains of a fault. Returns whether there was one."""
+    def remove(self, name: str) -> None:
+        """Remove the chains of a fault."""
         chain = f"LAILA-{name}"
         changes = dict[tuple[str, str], list[str]]()
         self._chains.pop(name, None)
@@ -93,7 +93,6 @@ class Tables:
                 changes[program, table].insert(0, f"-D {line.split()[2]} -j {chain}")
         for (program, table), lines in changes.items():
             self._change(program, table, lines)
-        return bool(changes)
 
     def names(self) -> set[str]:
         """The faults that have a chain."""
