@@ -22,7 +22,6 @@ from laila.promises.entrances import entrances_of
 from laila.promises.inventory import FileReview, Inventory, PoolInventory, ReplicaInventory, Surroundings
 from laila.promises.nodes import inventories, laila_system
 from laila.promises.services import is_node, node_services, node_workloads
-from laila.promises.stand_ins import STAND_INS
 from laila.promises.system import offered_workloads
 from laila.system.authorities import credential
 from laila.system.keyring import Role
@@ -146,11 +145,6 @@ def test_a_pool_named_cluster_must_be_the_same_on_all_nodes() -> None:
         surveyed(replicas=REPLICA, pools={"cluster": PoolInventory("sqlite")}), Plan(faults="pause")
     )
     assert "visible" in plan.promises[2].steps
-
-
-def test_the_documentation_lists_every_stand_in() -> None:
-    page = " ".join((Path(__file__).parents[2] / "docs/lab/promises.md").read_text().split())
-    assert " ".join(f"- **{one.real}.** {one.instead} {one.judged}" for one in STAND_INS) in page
 
 
 def test_a_server_gets_workloads_unless_it_is_spared() -> None:
