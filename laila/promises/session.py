@@ -44,6 +44,7 @@ from laila.promises.thresholds import LailaThresholds
 from laila.system.concurrency import in_parallel, wait_until
 from laila.system.display import terminal
 from laila.system.files.shipped import PACKAGE, fingerprint_of
+from laila.system.grouping import grouped
 from laila.system.tables import build
 from laila.version import full_version
 
@@ -236,10 +237,10 @@ class LailaSession(SystemSession):
     def _other_builds(self) -> list[str]:
         """Say which nodes do not run the installed package, as with an image from before an upgrade."""
         installed = fingerprint_of([PACKAGE])
-        nodes: dict[str, list[str]] = {}
-        for node, inventory in inventories(self.topology).items():
-            if inventory.fingerprint not in ("", installed):
-                nodes.setdefault(inventory.version, []).append(node)
+        known = inventories(self.topology)
+        nodes = grouped(
+            (one.version, node) for node, one in known.items() if one.fingerprint not in ("", installed)
+        )
         return [
             f"The laila on {', '.join(names)} ({version}) has other code than the installed package "
             f"({full_version()}). To check that one, build the nodes' image with `laila lab image node`"
@@ -248,10 +249,8 @@ class LailaSession(SystemSession):
 
     def _warnings(self) -> list[str]:
         """Return what the nodes say about their settings, each once."""
-        nodes: dict[str, list[str]] = {}
-        for node, inventory in inventories(self.topology).items():
-            for warning in inventory.warnings:
-                nodes.setdefault(warning, []).append(node)
+        known = inventories(self.topology)
+        nodes = grouped((warning, node) for node, one in known.items() for warning in one.warnings)
         return [f'{", ".join(names)}: "{warning}"' for warning, names in nodes.items()]
 
     def close(self) -> None:

@@ -12,7 +12,6 @@ its session (Daudjee and Salem, Lazy Database Replication with Snapshot Isolatio
 
 from __future__ import annotations
 
-from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
@@ -22,6 +21,7 @@ from typing import Any
 from laila.lab.checkers import cycles
 from laila.lab.checkers.operations import Op, short, times
 from laila.lab.checkers.verdict import Explanation
+from laila.system.grouping import grouped
 
 G0 = "G0 (write cycle)"
 G1C = "G1c (circular information flow)"
@@ -115,9 +115,7 @@ class Dependencies:
         The other pairs follow from these.
         """
         ops = self.ops
-        groups: dict[str, list[int]] = defaultdict(list)
-        for number in sorted(self.committed):
-            groups[ops[number].client if order == SO else ""].append(number)
+        groups = grouped((ops[n].client if order == SO else "", n) for n in sorted(self.committed))
         for group in groups.values():
             ended = 0
             latest: list[int] = []

@@ -12,7 +12,6 @@ import json
 import math
 import re
 import zlib
-from collections import defaultdict
 from collections.abc import Hashable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, fields
@@ -20,6 +19,8 @@ from itertools import pairwise
 from operator import attrgetter
 from sys import intern
 from typing import Any
+
+from laila.system.grouping import grouped
 
 OK = "ok"
 FAIL = "fail"
@@ -244,10 +245,8 @@ def concurrent(ops: Iterable[Op]) -> bool:
 
 def by_client(ops: Iterable[Op]) -> Iterable[list[Op]]:
     """Return each client's operations in chronological order."""
-    grouped: dict[str, list[Op]] = defaultdict(list)
-    for op in ops:
-        grouped[op.client].append(op)
-    return [sorted(own, key=attrgetter("start", "end")) for own in grouped.values()]
+    clients = grouped((op.client, op) for op in ops)
+    return [sorted(own, key=attrgetter("start", "end")) for own in clients.values()]
 
 
 def by_value(ops: Iterable[Op]) -> dict[Hashable, Op] | None:
@@ -267,8 +266,4 @@ def by_value(ops: Iterable[Op]) -> dict[Hashable, Op] | None:
 
 def by_key(ops: Iterable[Op], kinds: Sequence[str]) -> dict[str, list[Op]]:
     """Group the operations of the given kinds by key, preserving their order."""
-    grouped: dict[str, list[Op]] = defaultdict(list)
-    for op in ops:
-        if op.op in kinds:
-            grouped[op.key].append(op)
-    return dict(grouped)
+    return grouped((op.key, op) for op in ops if op.op in kinds)

@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import bisect
 import math
-from collections import defaultdict
 from collections.abc import Hashable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import accumulate
@@ -22,6 +21,7 @@ from operator import attrgetter
 
 from laila.lab.checkers.operations import FAIL, UNKNOWN, Op, by_value, describe, hashable, invalid_times
 from laila.lab.checkers.verdict import Explanation, Judgement, conclude, excused, judge_each
+from laila.system.grouping import grouped
 
 CHECK = "queue"
 LOST = "an acknowledged message is lost"
@@ -131,9 +131,8 @@ def _outage_without_survivor(
 
 def _repeated_errors(ops: Sequence[Op]) -> Iterator[Op]:
     """Yield the operations that followed an error of their client and ended at once, as when a server is down."""
-    clients: dict[str, list[Op]] = defaultdict(list)
-    for op in sorted(ops, key=attrgetter("start")):
-        clients[op.client.partition("#")[0]].append(op)  # after an unknown outcome, NAME continues as NAME#1
+    # after an unknown outcome, NAME continues as NAME#1
+    clients = grouped((op.client.partition("#")[0], op) for op in sorted(ops, key=attrgetter("start")))
     for own in clients.values():
         for before, op, after in zip(own, own[1:], own[2:], strict=False):
             if not before.ok and after.start - op.start < IMMEDIATE:

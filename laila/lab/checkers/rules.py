@@ -19,6 +19,7 @@ from typing import Any
 from laila.lab.checkers.operations import FAIL, Op, hashable, short, times
 from laila.lab.checkers.verdict import SOMETIMES, Explanation, Judgement, Verdict, conclude
 from laila.lab.checkers.wing_gong import IMPOSSIBLE, ModelCall, search
+from laila.system.grouping import grouped
 
 ALWAYS = "always"
 EVENTUALLY = "eventually"
@@ -204,12 +205,9 @@ class Model(abc.ABC):
 
 def judge_model(model: type[Model], ops: Sequence[Op]) -> list[Judgement]:
     """Check these operations for linearizability, with one judgement for each partition."""
-    partitions: dict[Hashable, list[Op]] = defaultdict(list)
     try:
         instance = model()
-        for op in ops:
-            if op.outcome != FAIL:
-                partitions[instance.partition(_call(op))].append(op)
+        partitions = grouped((instance.partition(_call(op)), op) for op in ops if op.outcome != FAIL)
         judgements = [
             _judge_partition(instance, model.__name__ + ("" if key is None else f" {key}"), part)
             for key, part in partitions.items()

@@ -17,7 +17,6 @@ from __future__ import annotations
 
 import json
 import math
-from collections import defaultdict
 from collections.abc import Collection, Hashable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import chain, islice, pairwise
@@ -38,6 +37,7 @@ from laila.lab.checkers.operations import (
     tail,
 )
 from laila.lab.checkers.verdict import Explanation, Judgement, conclude, excused, nothing
+from laila.system.grouping import grouped
 
 DURING = "lists"
 """The key of a transaction's operation during the run."""
@@ -158,9 +158,7 @@ def _by_kind(
     check: str, anomalies: Iterable[Explanation], operations: int, lost: Sequence[Op]
 ) -> list[Judgement]:
     """Create a judgement for each kind. Reports add up their operations, so all but the first count only their own."""
-    kinds: dict[str, list[Explanation]] = defaultdict(list)
-    for why in sorted(anomalies, key=lambda why: why.offender.end):
-        kinds[why.kind].append(why)
+    kinds = grouped((why.kind, why) for why in sorted(anomalies, key=lambda why: why.offender.end))
     counts = [len(explanations[0].operations) for explanations in kinds.values()]
     counts[:1] = [max(operations - sum(counts[1:]), own) for own in counts[:1]]
     return [

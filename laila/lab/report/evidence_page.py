@@ -28,6 +28,7 @@ from laila.lab.report.result import RunResult, Tile
 from laila.lab.report.run_folder import ENVIRONMENT, HISTORY, JUNIT, RESULT, SavedRun
 from laila.lab.topology import TEST
 from laila.lab.workloads.protocol import is_method
+from laila.system.grouping import grouped
 
 T = TypeVar("T")
 MAX_KEYS = 24
@@ -141,9 +142,7 @@ def finding(result: RunResult, found: Sequence[Mapping[str, Any]]) -> dict[str, 
 
 def checked(result: RunResult) -> list[dict[str, Any]]:
     """Return one line per check and verdict, worst first. If there are no judgements, list the steps that passed."""
-    groups: dict[tuple[str, str], list[Mapping[str, Any]]] = {}
-    for judgement in result.judgements:
-        groups.setdefault((judgement["check"], judgement["verdict"]), []).append(judgement)
+    groups = grouped(((one["check"], one["verdict"]), one) for one in result.judgements)
     if not groups:
         return [{"verdict": OK, "check": s.title, "detail": s.detail} for s in result.steps if s.state == OK]
     order = ("illegal", UNKNOWN, OK)

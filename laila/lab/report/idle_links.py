@@ -14,6 +14,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from laila.system.display.formatting import first_few
+from laila.system.grouping import grouped
 
 _LISTED = 6
 """Maximum number of links of one fault in a sentence."""
@@ -25,11 +26,7 @@ def find(faults: Iterable[Mapping[str, Any]]) -> dict[str, list[list[str]]]:
     for fault in faults:
         for counted in fault["traffic"]:
             counts[fault["what"], tuple(counted["link"])] += counted["count"]
-    idle: dict[str, list[list[str]]] = {}
-    for (kind, link), count in sorted(counts.items()):
-        if not count:
-            idle.setdefault(kind, []).append(list(link))
-    return idle
+    return grouped((kind, list(link)) for (kind, link), count in sorted(counts.items()) if not count)
 
 
 def describe(kind: str, links: Sequence[Sequence[str]]) -> str:

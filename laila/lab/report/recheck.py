@@ -19,6 +19,7 @@ from laila.lab.report import causes, idle_links, run_folder
 from laila.lab.report import render as report
 from laila.lab.report.evidence_page import causes_of
 from laila.lab.report.result import RunResult, RunVerdict, StepResult
+from laila.system.grouping import grouped
 
 STATES: Mapping[Verdict, str] = {Verdict.OK: "ok", Verdict.ILLEGAL: "failed", Verdict.UNKNOWN: "error"}
 """The state of a step for each verdict of its judgements."""
@@ -84,9 +85,7 @@ def recheck(directory: str | Path, *, write: bool = False) -> Rechecked:
 
 def _with_judgements(run: run_folder.SavedRun, judgements: Sequence[Judgement]) -> RunResult:
     """The run's result with these judgements, and with the states of steps that follow from them."""
-    by_step: dict[str, list[Judgement]] = {}
-    for judgement in judgements:
-        by_step.setdefault(_step_of(judgement, run.result), []).append(judgement)
+    by_step = grouped((_step_of(judgement, run.result), judgement) for judgement in judgements)
     steps = [_updated_step(step, by_step.pop(step.key, ())) for step in run.result.steps]
     if left := [judgement for judged in by_step.values() for judgement in judged]:
         state = STATES[worst(left)]

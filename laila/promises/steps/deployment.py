@@ -22,6 +22,7 @@ from laila.promises.session import LailaSession
 from laila.promises.stand_ins import storage_at
 from laila.promises.steps import replicas
 from laila.system.concurrency import wait_until
+from laila.system.grouping import grouped
 
 _POLL_INTERVAL = 0.5
 _OVERHEAD = 12 << 20
@@ -235,9 +236,7 @@ def _require_equal(session: LailaSession, values: Mapping[str, str], problem: st
 
 def _grouped(values: Mapping[str, str]) -> str:
     """List the nodes by their values: `node1, node2: store; node3: other`."""
-    nodes = defaultdict(list)
-    for node, value in values.items():
-        nodes[value].append(node)
+    nodes = grouped((value, node) for node, value in values.items())
     return "; ".join(f"{', '.join(names)}: {value}" for value, names in nodes.items())
 
 
