@@ -167,12 +167,12 @@ class Client(abc.ABC):
         return _answer_all(requests, self.invoke)
 
     @property
-    @abc.abstractmethod
     def gone(self) -> bool:
         """Whether the client can no longer be used, and must be replaced."""
+        return False
 
-    @abc.abstractmethod
-    def close(self) -> None: ...
+    def close(self) -> None:  # noqa: B027  optional
+        """Release what the client owns. Its program, if it has one, belongs to the session."""
 
 
 @dataclass(eq=False)
@@ -203,9 +203,6 @@ class ProgramClient(Client):
     @property
     def gone(self) -> bool:
         return self._abandoned or self.client.gone
-
-    def close(self) -> None:
-        """Do nothing: `client_programs.Programs` ends the program."""
 
 
 class ObjectClient(Client):

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from functools import partial
 
 from laila.errors import LabError
-from laila.lab.drivers.base import Driver, NodeState
+from laila.lab.drivers.base import Driver, NodeState, unsupported_reason
 from laila.lab.drivers.capabilities import Restarts, Unsupported
 from laila.lab.faults.base import Unrecovered
 from laila.lab.remote.supervisor import last_line
@@ -166,8 +166,4 @@ def _started_at(driver: Driver, node: str) -> str:
 
 
 def _restart_by_policy(driver: Driver, node: str) -> bool:
-    try:
-        restarts = driver.require(Restarts)
-    except Unsupported:
-        return False
-    return restarts.restart_by_policy(node)
+    return not unsupported_reason(driver, Restarts) and driver.require(Restarts).restart_by_policy(node)

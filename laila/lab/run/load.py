@@ -124,10 +124,3 @@ class _StepClient(Client):
 
     def invoke(self, invocation: Invocation, timeout: float) -> ClientResult:
         return self.run(invocation)
-
-    @property
-    def gone(self) -> bool:
-        return False
-
-    def close(self) -> None:
-        """Do nothing: the step's session ends the program."""

@@ -47,7 +47,7 @@ class StepRunner:
         """
         self._context.progress.plan({step.key: step.title for step in (*steps, cleanup) if step})
         try:
-            self._run_in_order(steps)
+            self._run_each(steps[1:], opened=self._run_one(steps[0]))
             if deferred is not None and all(result.state == "ok" for result in self.results):
                 further = self._plan_further(deferred)
                 steps = [*steps, *further]
@@ -74,9 +74,6 @@ class StepRunner:
                 raise error
             if error is not None:
                 raise LabError("; ".join((result.detail, *result.evidence[:3]))) from error
-
-    def _run_in_order(self, steps: Sequence[Step]) -> None:
-        self._run_each(steps[1:], opened=self._run_one(steps[0]))
 
     def _plan_further(self, deferred: Callable[[], Sequence[Step]]) -> Sequence[Step]:
         """Announce and return the deferred steps. If they cannot be planned, record that as a step's error."""
