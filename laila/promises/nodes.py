@@ -12,7 +12,7 @@ from typing import Protocol, cast
 
 from laila.errors import BadConfig
 from laila.lab.topology import FileSpec, NodeSpec, Topology, check_name
-from laila.peering.services import RELAY
+from laila.peering.services import RELAY, REPLICA_SERVICE
 from laila.pools.pool_registry import ALPHA
 from laila.promises.inventory import Inventory, PoolInventory, Surroundings
 
@@ -253,8 +253,6 @@ def locks_on_nodes(topology: Topology) -> bool:
 
 def has_usable_store(topology: Topology) -> bool:
     """Whether the nodes have a store, and let the lab's clients call its replicas."""
-    from laila.peering.services import REPLICA_SERVICE  # most client programs need no services
-
     store = store_of(topology)
     return (
         bool(store)

@@ -119,7 +119,7 @@ TYPED: tuple[str, ...] = tuple(_MAKERS)
 
 def make(description: Mapping[str, Any]) -> Any:
     """Build a value from its description: `{"kind": "typed", "name": …}`, `{"kind": "small", "seed": …}`, or
-    `{"kind": "array" | "bytes", "seed": …, "nbytes": …}`. Raises BadValue for anything else.
+    `{"kind": "array", "seed": …, "nbytes": …}`. Raises BadValue for anything else.
     """
     kind = description.get("kind")
     seed = description.get("seed", 0)
@@ -136,14 +136,12 @@ def make(description: Mapping[str, Any]) -> Any:
             "noise": rng.randbytes(24),
             "weight": rng.random(),
         }
-    if kind not in ("array", "bytes"):
-        raise BadValue(f"unknown kind of value {kind!r}; choose from typed, small, array, bytes")
+    if kind != "array":
+        raise BadValue(f"unknown kind of value {kind!r}; choose from typed, small, array")
     nbytes = description.get("nbytes", 1024)
     if not isinstance(nbytes, int) or not 0 <= nbytes <= MAX_BYTES:
         raise BadValue(f"nbytes must be 0 to {MAX_BYTES}, not {nbytes!r}")
-    if kind == "array":
-        return _numpy().random.default_rng(seed).random(nbytes // 8)
-    return random.Random(seed).randbytes(nbytes)  # noqa: S311  repeatable on purpose
+    return _numpy().random.default_rng(seed).random(nbytes // 8)
 
 
 def fingerprint(value: Any) -> str:

@@ -20,7 +20,7 @@ def test_every_typed_value_has_a_fingerprint_of_its_own() -> None:
 
 def test_the_same_words_make_the_same_value_again() -> None:
     every: list[dict[str, Any]] = [{"kind": "typed", "name": name} for name in values.TYPED]
-    every += [{"kind": kind, "seed": 5, "nbytes": 800} for kind in ("small", "array", "bytes")]
+    every += [{"kind": kind, "seed": 5, "nbytes": 800} for kind in ("small", "array")]
     for words in every:
         assert values.fingerprint(values.make(words)) == values.fingerprint(values.make(words)), words
 
@@ -66,8 +66,8 @@ def test_one_flipped_bit_in_an_array_is_seen() -> None:
         ({}, "unknown kind of value None"),
         ({"kind": "typed", "name": "nope"}, "unknown typed value 'nope'"),
         ({"kind": "array", "nbytes": -8}, "nbytes"),
-        ({"kind": "bytes", "nbytes": 1 << 40}, "nbytes"),
-        ({"kind": "bytes", "nbytes": "8"}, "nbytes"),
+        ({"kind": "array", "nbytes": 1 << 40}, "nbytes"),
+        ({"kind": "array", "nbytes": "8"}, "nbytes"),
     ],
 )
 def test_words_that_mean_nothing_are_refused(words: dict[str, Any], message: str) -> None:

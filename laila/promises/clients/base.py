@@ -111,7 +111,6 @@ def describe(error: BaseException) -> dict[str, Any]:
         "code": type(error).__name__,
         "message": str(error) or type(error).__name__,
         "executed": getattr(error, "executed", None),
-        "retryable": bool(getattr(error, "retryable", False)),
         "reason": getattr(error, "reason", None) or (None if number is None else errno.errorcode.get(number)),
     }
 
