@@ -50,7 +50,8 @@ def status_page(path: str, timeout: float, address: str = "") -> bytes:
     import urllib.request  # imported here: it takes 50 ms, and most programs never need it
 
     address = address or own_address("LAILA_STATUS", 7480)
-    with urllib.request.urlopen(f"http://{address}{path}", timeout=timeout) as answer:
+    direct = urllib.request.build_opener(urllib.request.ProxyHandler({}))  # a proxy cannot reach loopback
+    with direct.open(f"http://{address}{path}", timeout=timeout) as answer:
         return bytes(answer.read(1 << 20))
 
 
