@@ -21,7 +21,7 @@ from __future__ import annotations
 import contextlib
 import math
 import os
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from functools import partial
 from queue import Empty, SimpleQueue
 from typing import ClassVar, Literal, cast
@@ -98,6 +98,10 @@ class TableHold(LeasedHold):
         """Whether the lock was granted, and its holder has not been told that it is lost."""
         return self._is_granted and not self._loss
 
+    @property
+    def has_given_up(self) -> bool:
+        return self._deadline.cancelled or self.service.closed
+
     def try_acquire(self, queue: bool) -> int | None:
         renewal_interval = self.call.ttl / RENEWALS_PER_LEASE
         clock = self.service.clock
@@ -149,15 +153,9 @@ class TableHold(LeasedHold):
             )
 
     def _ask_for_lock(self, queue: bool, wait: float) -> LockRequest | None:
-        def note_doubt() -> None:
-            self.in_doubt = True
-
-        def has_given_up() -> bool:
-            return self._deadline.cancelled or self.service.closed
-
         call = replace(self.call, action="acquire" if queue else "try", wait=wait)
         try:
-            (request,) = self.service.ask_for_caller([call], note_doubt, has_given_up)
+            (request,) = self.service.ask_for_caller([call], self)
         except _GivenUpError:
             return None
         self.queued = request is not None
@@ -230,58 +228,39 @@ class TableService(LockService):
 
     # -- calls --
 
-    def ask(
-        self,
-        calls: Sequence[LockCall],
-        timeout: float,
-        on_doubt: Callable[[], None] = lambda: None,
-        has_given_up: Callable[[], bool] = lambda: False,
-    ) -> Answers:
-        """Return the answers to calls within `timeout` seconds. Raises LockUnavailable."""
+    def ask(self, calls: Sequence[LockCall], timeout: float, waiter: TableHold | None = None) -> Answers:
+        """Return the answers to calls within `timeout` seconds. Raises LockUnavailable.
+
+        `waiter` is the request that asks for the lock. It may give up, and is `in_doubt` if a call goes unanswered.
+        """
         deadline = self.clock.boot() + timeout
         pause = _FIRST_PAUSE
         while True:
             try:
-                return self._attempt(calls, deadline, on_doubt, has_given_up)
+                return self._attempt(calls, deadline, waiter)
             except LailaError as error:
                 if not is_transient(error) or self.clock.boot() + pause >= deadline:
                     raise self._lock_error(error) from error
             self.clock.sleep(pause)
             pause = min(2 * pause, _MAX_PAUSE)
-            if has_given_up():
+            if waiter is not None and waiter.has_given_up:
                 raise _GivenUpError
             calls = _without_waiting(calls)
 
-    def ask_for_caller(
-        self,
-        calls: Sequence[LockCall],
-        on_doubt: Callable[[], None] = lambda: None,
-        has_given_up: Callable[[], bool] = lambda: False,
-    ) -> Answers:
+    def ask_for_caller(self, calls: Sequence[LockCall], waiter: TableHold | None = None) -> Answers:
         """Return the answers to calls for which a caller of the lock waits. Raises LockUnavailable."""
-        return self.ask(calls, calls[0].wait + self.settings.timeout, on_doubt, has_given_up)
+        return self.ask(calls, calls[0].wait + self.settings.timeout, waiter)
 
-    def ask_persistently(
-        self,
-        calls: Sequence[LockCall],
-        on_doubt: Callable[[], None] = lambda: None,
-        has_given_up: Callable[[], bool] = lambda: False,
-    ) -> Answers:
+    def ask_persistently(self, calls: Sequence[LockCall], waiter: TableHold | None = None) -> Answers:
         """Return the answers to calls, with the timeouts, retries and errors of the table's other calls."""
-        return self.table.persist(partial(self._attempt, calls, math.inf, on_doubt, has_given_up))
+        return self.table.persist(partial(self._attempt, calls, math.inf, waiter))
 
     def _lock_error(self, error: LailaError) -> LailaError:
         if is_transient(error) or is_full(error):
             return LockUnavailable(f"{self.table.location} cannot lock now: {error}")
         return LockRefused(f"{self.table.location} cannot lock: {error}")
 
-    def _attempt(
-        self,
-        calls: Sequence[LockCall],
-        deadline: float,
-        on_doubt: Callable[[], None],
-        has_given_up: Callable[[], bool],
-    ) -> Answers:
+    def _attempt(self, calls: Sequence[LockCall], deadline: float, waiter: TableHold | None) -> Answers:
         """Return the first answers. While there are none, the calls are also sent to further nodes.
 
         The earlier nodes may still answer, so a short patience fails no call when all nodes are merely slow.
@@ -300,7 +279,7 @@ class TableService(LockService):
                         timeout=max(0.0, min(overdue_at, deadline, now + self.poll_interval) - now)
                     )
                 except Empty:
-                    if has_given_up():
+                    if waiter is not None and waiter.has_given_up:
                         raise _GivenUpError from None
                     if self.clock.boot() >= overdue_at:
                         overdue_at = self.clock.boot() + patience * len(submissions)
@@ -319,8 +298,8 @@ class TableService(LockService):
             submissions[-1].reroute()
             raise DeadlineExceeded(f"there was no answer within {deadline - began:.3g} s")
         finally:
-            if len(submissions) > 1 or not is_answered:
-                on_doubt()
+            if waiter is not None and (len(submissions) > 1 or not is_answered):
+                waiter.in_doubt = True
             for submission in submissions:
                 submission.cancel()
 
