@@ -516,6 +516,8 @@ class LockService(Closable):
     kind: ClassVar[str]
     """Short name of the backend, such as "flock", for addresses and messages."""
     capabilities: LockCapabilities
+    _where: str
+    """The directory or the server, without a login."""
     max_outage = 0.0
     """Seconds for which acquiring a lock is tried again while the service is unavailable."""
 
@@ -610,3 +612,6 @@ class LockService(Closable):
             hold._orphan()
         self._holds.clear()
         self._after_fork()
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} {self._where}{' closed' if self.closed else ''}>"

@@ -205,6 +205,7 @@ class EtcdService(LockService):
         client_library("the etcd lock service", "etcd3gw", "etcd")
         self._address = EtcdAddress.of(address)
         self.server = self._address.server()
+        self._where = self.server.where
         self._after_fork()
 
     def _after_fork(self) -> None:
@@ -280,9 +281,6 @@ class EtcdService(LockService):
     def _disconnect(self) -> None:
         self.leases.close(on_drained=self._abandon_current_lease)
         self.gateway.close()
-
-    def __repr__(self) -> str:
-        return f"<EtcdService {self.server.where}{' closed' if self.closed else ''}>"
 
 
 def _range(key: str, *, keys_only: bool = False) -> dict[str, Any]:

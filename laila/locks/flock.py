@@ -138,6 +138,7 @@ class FlockService(LockService):
         self, directory: str | os.PathLike[str], *, node: str = "", create: bool = True, clock: Clock = SYSTEM
     ) -> None:
         self.directory = local_path(directory, "the directory of lock files").absolute()
+        self._where = repr(str(self.directory))
         self._directory = LockDirectory(self.directory)
         self._mutex = threading.Lock()
         self._states: weakref.WeakValueDictionary[str, LockFileState] = weakref.WeakValueDictionary()
@@ -259,9 +260,6 @@ class FlockService(LockService):
         self._mutex = threading.Lock()
         for state in list(self._states.values()):
             state.reset()
-
-    def __repr__(self) -> str:
-        return f"<FlockService {str(self.directory)!r}{' closed' if self.closed else ''}>"
 
 
 class StoreFlockService(FlockService):

@@ -185,6 +185,7 @@ class KubernetesService(LockService):
         self.leases = LeasedRequests(self)
         self.gateway = KubernetesGateway(self._address, self.clock)
         self.server = self.gateway.server
+        self._where = f"{self.gateway.namespace} at {self.server.where}"
         self._mutex = threading.Lock()
         self._caches: OrderedDict[str, LeaseCache] = OrderedDict()
 
@@ -257,7 +258,3 @@ class KubernetesService(LockService):
             cache.close()  # wakes the waiters, which leave their queues
         self.leases.close()
         self.gateway.close()
-
-    def __repr__(self) -> str:
-        where = f"{self.gateway.namespace} at {self.server.where}"
-        return f"<KubernetesService {where}{' closed' if self.closed else ''}>"

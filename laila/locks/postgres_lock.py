@@ -128,6 +128,7 @@ class PostgresService(LockService):
             address, timeout=timeout, silence=ttl, max_idle=MAX_IDLE_CONNECTIONS, prepare=self._prepare
         )
         self.server = self.sessions.server
+        self._where = self.server.where
         self._pooler_tested = False
         self._after_fork()
 
@@ -208,9 +209,6 @@ class PostgresService(LockService):
         self._active.drain(self.settings.timeout + SLICE)  # waiters notice the close within SLICE seconds
         self.prober.close(self.settings.timeout)
         self.sessions.close()
-
-    def __repr__(self) -> str:
-        return f"<PostgresService {self.server.where}{' closed' if self.closed else ''}>"
 
     def _acquire(self, lock: Lock, deadline: Deadline, shared: bool, purpose: str) -> PostgresHold | None:
         self._active.add(deadline)

@@ -250,6 +250,7 @@ class RedisService(LockService):
         self.max_timeout = max(self.settings.timeout, self.poll_interval * 2)
         self.client = RedisClient(self._url, self.max_timeout)
         self.server = self.client.server
+        self._where = self.server.where
 
     @property
     def ttl(self) -> float:
@@ -310,6 +311,3 @@ class RedisService(LockService):
     def _disconnect(self) -> None:
         self.leases.close()
         self.client.close()
-
-    def __repr__(self) -> str:
-        return f"<RedisService {self.server.where}{' closed' if self.closed else ''}>"

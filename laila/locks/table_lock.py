@@ -179,6 +179,7 @@ class TableService(LockService):
     ) -> None:
         super().__init__(node, clock)
         self.table = table
+        self._where = table.location
         self.settings = settings
         self._space = space
         self._after_fork()
@@ -222,9 +223,6 @@ class TableService(LockService):
     def _disconnect(self) -> None:
         self.leases.close()
         self.table.close()
-
-    def __repr__(self) -> str:
-        return f"<{type(self).__name__} {self.table.location}{' closed' if self.closed else ''}>"
 
     # -- calls --
 
