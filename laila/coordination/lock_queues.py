@@ -553,17 +553,10 @@ class LockQueues:
             has_changed = self._table.wait(lock.key, version, min(time_left, MAX_WAIT))
             if not has_changed or lock.version != version:  # then a worker has made or read that change
                 return
-        outcomes: list[LockAnswers | Exception] = []
-        served = self._clock.event()
-
-        def reply(outcome: LockAnswers | Exception) -> None:
-            outcomes.append(outcome)
-            served.set()
-
+        outcomes = self._clock.queue()
         # It renews nobody, but removes those that have expired.
-        self.submit([LockCall("renew", lock.key)], reply)
-        served.wait()
-        if isinstance(outcomes[0], Exception):
+        self.submit([LockCall("renew", lock.key)], outcomes.put)
+        if isinstance(outcomes.get(), Exception):
             self._clock.sleep(_PAUSE * 5)
 
     def _start_thread(self, target: Callable[[], None]) -> None:
