@@ -33,6 +33,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from laila.errors import AuthenticationFailed
 from laila.peering.limits import MIB, memory
 from laila.peering.transport.pollers import forced
+from laila.system import libc
 from laila.system.authorities import authority_key, public_keys, signed_by
 from laila.system.identity import Identity, node_id
 from laila.system.keyring import Role
@@ -178,12 +179,8 @@ def _memory_file() -> int:
     """Return the descriptor of a new file in memory. Raises OSError."""
     if hasattr(os, "memfd_create"):
         return os.memfd_create("laila")
-    import ctypes  # conda-forge's Python lacks the function, though the system's C library has it
-
-    descriptor: int = ctypes.CDLL(None, use_errno=True).memfd_create(b"laila", 1)  # MFD_CLOEXEC
-    if descriptor < 0:
-        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
-    return descriptor
+    # conda-forge's Python lacks the function, though the system's C library has it.
+    return libc.checked(libc.library().memfd_create(b"laila", 1))  # MFD_CLOEXEC
 
 
 def peer_identity(der: bytes | None) -> str:
