@@ -582,10 +582,9 @@ def _is_dependent(_: str, record: Encoded) -> bool:
 
 def _delete_originals(pool: Pool, copies: Sequence[str], others: _Held, renew: Callable[[], None]) -> None:
     """Remove the entries that were stored together with these copies, unless they have been written since."""
-    for start in range(0, len(copies), _BATCH):
-        renew()
+    for batch in _batches(copies, renew):
         digests = set()
-        for key, copy in each_record(pool.backend, copies[start : start + _BATCH]):
+        for key, copy in each_record(pool.backend, batch):
             original = _storage_keys(key, copy)[-1]
             if _claim(original, copy) not in others:
                 digests.add((original, record_digest(with_deadline(copy, MAX_TIME))))

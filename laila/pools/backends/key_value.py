@@ -78,10 +78,6 @@ class KeyValuePool(Pool):
         """The pool's reentrant lock, for a `with` block. laila holds it while it calls `_read`, `_write` and so on."""
         return self.__lock
 
-    def probe(self) -> None:
-        """Check that the store can be read, by counting its records."""
-        self.count()
-
     @abstractmethod
     def _read(self, key: str) -> bytes | None:
         """Return the bytes of a key, or None."""

@@ -169,18 +169,14 @@ class RedisBackend(ServerBackend):
 
     def swap(self, key: str, before: Encoded | None, after: Encoded | None) -> bool:
         (encoded,) = encode_keys(self, [key])
-        if after is None:
-            return before is not None and self._remove_if(encoded, before)
-        return self._replace_if(encoded, before, after)
-
-    def _replace_if(self, key: bytes, before: Encoded | None, after: Encoded) -> bool:
-        expected = b"" if before is None else _packed(key, before)
-        swap = ("EVAL", _SWAP, 1, self._hash, key, expected, _packed(key, after))
-        return bool(self._change("swap", swap, keys=[key])[0])
-
-    def _remove_if(self, key: bytes, record: Encoded) -> bool:
-        remove = ("EVAL", _REMOVE_IF, 1, self._hash, key, _packed(key, record))
-        return bool(self._execute("delete", remove, self._publish([key]), repeatable=False).results[0])
+        expected = b"" if before is None else _packed(encoded, before)
+        if after is not None:
+            swap = ("EVAL", _SWAP, 1, self._hash, encoded, expected, _packed(encoded, after))
+            return bool(self._change("swap", swap, keys=[encoded])[0])
+        if before is None:
+            return False
+        remove = ("EVAL", _REMOVE_IF, 1, self._hash, encoded, expected)
+        return bool(self._execute("delete", remove, self._publish([encoded]), repeatable=False).results[0])
 
     def remove(self, keys: Sequence[str]) -> int:
         removed = 0
