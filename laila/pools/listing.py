@@ -18,7 +18,7 @@ from laila.pools.backend import Backend, EntrySummary, Peek
 from laila.pools.entries import EXPIRING, MAX_TIME, Origin, origin_of, record_header
 from laila.pools.ids import is_random_id, split_reference
 from laila.system.activity import checkpoint
-from laila.system.buffers import counted, counting, foreseen
+from laila.system.buffers import foreseen, uncounted
 from laila.system.display import formatting
 from laila.system.display.prompt import Facts, HtmlRepr
 
@@ -176,7 +176,7 @@ def record_batches(backend: Backend, keys: Sequence[str]) -> Iterator[dict[str, 
 
 def _undamaged(backend: Backend, keys: Sequence[str]) -> list[tuple[str, Encoded]]:
     try:
-        with _outside_of_answers():
+        with uncounted():
             records = backend.read(keys)
     except Corrupt:
         return [item for key in keys for item in _undamaged(backend, [key])] if len(keys) > 1 else []
@@ -187,14 +187,9 @@ def _peeks(backend: Backend, keys: Iterable[str]) -> Iterator[tuple[str, Peek]]:
     remaining = iter(keys)
     while batch := list(islice(remaining, _BATCH)):
         checkpoint()
-        with _outside_of_answers():
+        with uncounted():
             peeks = backend.peek(batch)
         yield from ((key, peek) for key, peek in zip(batch, peeks, strict=True) if peek is not None)
-
-
-def _outside_of_answers() -> contextlib.AbstractContextManager[None]:
-    """Keep the records that a block reads from counting toward the size of an answer to a peer."""
-    return counted(lambda _: None) if counting() else contextlib.nullcontext()
 
 
 def _summary(backend: Backend, key: str, peek: Peek) -> EntrySummary | None:
@@ -203,7 +198,7 @@ def _summary(backend: Backend, key: str, peek: Peek) -> EntrySummary | None:
         return summary_of(*peek)
     size = None
     try:
-        with _outside_of_answers():
+        with uncounted():
             record = backend.read([key])[0]
         if record is None:
             return None

@@ -40,7 +40,7 @@ from laila.pools.backend import (
 from laila.pools.entries import record_digest
 from laila.pools.listing import candidates, entry_summaries, listed_name, summary_of
 from laila.system.activity import checkpoint
-from laila.system.buffers import counted
+from laila.system.buffers import uncounted
 from laila.system.clock import PAUSE_FACTOR, SYSTEM, Pace
 from laila.system.forks import unlocked_in_child
 from laila.system.mutex import new_mutex
@@ -369,6 +369,6 @@ class _Scanner:
         checkpoint()
         if isinstance(self._backend, Shared):
             return self._backend.fingerprint(key)
-        with counted(lambda _: None):  # the record is not part of an answer
+        with uncounted():  # the record is not part of an answer
             current = self._pool.get_versioned(key)
         return current and current[1]

@@ -50,7 +50,7 @@ from laila.pools.ids import (
     resolve_global_id,
     split_reference,
 )
-from laila.system.buffers import counted
+from laila.system.buffers import uncounted
 
 MAX_PER_CALL = 2 * MAX_VERSIONS
 """The maximum number of versions that one call may process. For a pool in memory the I/O thread does this work."""
@@ -176,7 +176,7 @@ class VariableIndex:
             pool = pool.upstream
 
     def _record(self, key: str) -> Encoded | None:
-        with counted(lambda _: None):  # the record is not part of an answer
+        with uncounted():  # the record is not part of an answer
             return next(self._records(key), None)
 
     def _timestamp(self, key: str) -> float | str | None:

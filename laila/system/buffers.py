@@ -68,7 +68,7 @@ def counted(before: Callable[[int | None], None]) -> Iterator[None]:
 
 @contextlib.contextmanager
 def uncounted() -> Iterator[None]:
-    """Suspend `counted` for work that this thread does for others, such as receiving from a link."""
+    """Suspend `counted` for memory that is not part of an answer, as in a search or when receiving from a link."""
     token = _counts.set(None)
     try:
         yield
