@@ -105,6 +105,11 @@ class Manifest(Entry):
             object.__setattr__(self, field, value)
 
     @property
+    def scopes(self) -> list[str]:
+        """`["MANIFEST"]`, as in the public library."""
+        return ["MANIFEST"]
+
+    @property
     def blueprint(self) -> dict[Any, Any] | None:
         """The tree of ids, as a copy."""
         tree: dict[Any, Any] | None = self.data

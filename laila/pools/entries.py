@@ -331,8 +331,8 @@ class Entry(_Fields, Wrapper):
 
     @property
     def scopes(self) -> list[str]:
-        """`["ENTRY"]` or `["MANIFEST"]`, as in the public library."""
-        return [type(self).__name__.upper()]
+        """`["ENTRY"]`, as in the public library."""
+        return ["ENTRY"]
 
     @property
     def creation_timestamp(self) -> str | None:
@@ -453,10 +453,6 @@ class _WithoutPayload(Entry):
             "value, call `.wait()` or `.result` before `.data`, or remember the entry again"
         )
 
-    @property
-    def scopes(self) -> list[str]:
-        return ["ENTRY"]
-
     def _rewrite(self) -> None:
         return None
 
@@ -471,10 +467,6 @@ class _Removal(Entry):
     @property
     def removed(self) -> bool:
         return True
-
-    @property
-    def scopes(self) -> list[str]:
-        return ["ENTRY"]
 
     def __repr__(self) -> str:
         name = f" {self.nickname!r}" if self.nickname else ""
