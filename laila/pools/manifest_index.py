@@ -769,7 +769,7 @@ def _await_unlocked(pool: Pool, deadline: float | None = None) -> None:
             seen = lock
             since = now
         elif now - since >= LEASE:
-            pool.delete(LOCK_KEY)
+            remove_if(pool.backend, LOCK_KEY, lock)  # another waiter may have taken it over just now
         if now >= deadline:
             raise Busy(f"other programs have been forgetting manifests for {MAX_WAIT:g} s; try again later")
         clock.sleep(_POLL)

@@ -14,6 +14,7 @@ import laila
 from laila import errors
 from laila.peering.verbs.memory_api import MemoryApi
 from laila.pools import FilesystemPool, MemoryPool, Pool, SqlitePool, manifest_index
+from laila.pools.entries import payload
 from tests.peering.support import SECRET, node
 from tests.support.clock import HastyClock
 from tests.support.waiting import wait_until
@@ -312,6 +313,27 @@ def test_a_forget_that_lost_its_lock_removes_nothing(tmp_path: Path, monkeypatch
         with pytest.raises(errors.Busy, match="forget the manifest again"):
             save("first", pool, w=laila.constant(1)).forget(pool=pool).wait()
         assert load("first", pool) == {"w": 1}
+
+
+def test_a_waiter_leaves_the_lock_to_another_that_has_just_taken_it_over(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(manifest_index, "LEASE", 0.0)
+    with FilesystemPool(tmp_path) as pool:
+        pool[manifest_index.LOCK_KEY] = "dead"
+        read = pool.backend.read
+        seen = []
+
+        def overtaken(keys: Any) -> Any:
+            records = read(keys)
+            seen.append(records[0] and payload(records[0]))
+            if len(seen) == 2:  # the waiter is about to remove the dead holder's lock
+                pool[manifest_index.LOCK_KEY] = "successor"
+            return records
+
+        monkeypatch.setattr(pool.backend, "read", overtaken)
+        manifest_index._await_unlocked(pool)
+        assert seen[:3] == ["dead", "dead", "successor"]
 
 
 def test_a_damaged_list_says_how_to_go_on(pool: Pool) -> None:
