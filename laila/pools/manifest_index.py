@@ -740,7 +740,7 @@ def _locked(pool: Pool) -> Iterator[Callable[[], None]]:
     def unlock() -> None:
         lock = pool.backend.read([LOCK_KEY])[0] if pool.capabilities.shared else None
         if lock is not None and holder.encode() in lock.head:  # also if the reply to its swap was lost
-            pool.delete(LOCK_KEY)
+            remove_if(pool.backend, LOCK_KEY, lock)
 
     def renew() -> None:
         if not swap():

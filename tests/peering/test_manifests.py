@@ -336,6 +336,23 @@ def test_a_waiter_leaves_the_lock_to_another_that_has_just_taken_it_over(
         assert seen[:3] == ["dead", "dead", "successor"]
 
 
+def test_a_holder_that_stalls_in_its_release_leaves_the_lock_of_its_successor(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with FilesystemPool(tmp_path) as pool:
+        read = pool.backend.read
+
+        def overtaken(keys: Any) -> Any:
+            records = read(keys)
+            monkeypatch.undo()
+            pool[manifest_index.LOCK_KEY] = "successor"
+            return records
+
+        with manifest_index._locked(pool):
+            monkeypatch.setattr(pool.backend, "read", overtaken)
+        assert manifest_index.LOCK_KEY in pool
+
+
 def test_a_damaged_list_says_how_to_go_on(pool: Pool) -> None:
     first, second = (save(name, w=laila.constant(name)) for name in "ab")
     (key,) = [key for key in leftovers(pool) if key.startswith(f"{first.global_id}@manifest_members=")]
