@@ -17,6 +17,7 @@ DUPLICATE_KEY = 1062
 NO_TABLE = 1146
 _REFUSALS = {1044, 1045, 1130, 1142, 1227, 1698, 1820, 1862, 3118, 4151}
 # Triggers keep the mode in which they were created. This one is not strict, so it also accepts zero dates.
+_DEFAULT_DURABILITY = (1, 1)
 _SETTINGS = (
     "SET sql_mode = 'NO_AUTO_VALUE_ON_ZERO,ALLOW_INVALID_DATES', time_zone = '+00:00', foreign_key_checks = 0, "
     "innodb_lock_wait_timeout = 2, lock_wait_timeout = 1, sql_safe_updates = 0",
@@ -44,7 +45,7 @@ class MySqlSession:
         self.connections = 0
         self.is_mariadb = False
         self._connection: Any = None
-        self._durability = (1, 1)
+        self._durability: tuple[int, int] | None = None
 
     def run(self, *statements: str, repeatable: bool = True) -> list[Any]:
         """Run statements, and return the rows of each query among them. An error rolls the transaction back."""
@@ -92,7 +93,7 @@ class MySqlSession:
 
     def _flush_settings(self) -> tuple[str, str]:
         statement = "SET GLOBAL innodb_flush_log_at_trx_commit = {}, GLOBAL sync_binlog = {}"
-        return statement.format(2, 0), statement.format(*self._durability)
+        return statement.format(2, 0), statement.format(*(self._durability or _DEFAULT_DURABILITY))
 
     def _connect(self) -> None:
         endpoint = self.endpoint
@@ -115,9 +116,9 @@ class MySqlSession:
         self._connection.connect(_dial_unix(endpoint.host) if endpoint.leads_to_tcp else None)
         self.connections += 1
         self.is_mariadb = "MariaDB" in self._connection.get_server_info()
-        [[self._durability]] = self._execute(
-            *_SETTINGS, "SELECT @@innodb_flush_log_at_trx_commit, @@sync_binlog"
-        )
+        [[durability]] = self._execute(*_SETTINGS, "SELECT @@innodb_flush_log_at_trx_commit, @@sync_binlog")
+        if self._durability is None:  # a later connection may find what a lost one has relaxed
+            self._durability = durability
 
     def _execute(self, *statements: str) -> list[Any]:
         cursor = self._connection.cursor()

@@ -412,6 +412,16 @@ def test_upserts_of_mysql_are_seen_and_keep_their_counts(app, database):
 
 
 @on_mysql
+def test_a_connection_that_is_lost_while_fsync_is_off_does_not_leave_it_off(app, database):
+    with closing(MySqlSession(database._session.endpoint)) as session:
+        session.rows("SELECT 1")
+        with session.without_fsync():
+            session.close()
+        session.commit()
+    assert app.run("SELECT @@innodb_flush_log_at_trx_commit") == [(1,)]
+
+
+@on_mysql
 def test_the_triggers_lock_no_gap_and_begin_no_snapshot(app, database, connect):
     app.insert(10, "c")
     app.run("BEGIN", "UPDATE items SET name = 'x' WHERE id = 2", "UPDATE items SET id = 20 WHERE id = 10")
