@@ -2,7 +2,7 @@
 
 An encrypted item is stored as a BINA block, and signed like any other. So every MAIF reader verifies the file without
 the key, and none mistakes the ciphertext for text. The format's flag "encrypted" is not set: it names no cipher and no
-key, and earlier releases of laila refuse a file that has it.
+key, and laila refuses a file that has it.
 
 The key comes from the writer's identity, or from a secret that the caller gives. The cluster's secret would not do,
 because the items would become unreadable when it is rotated.
