@@ -18,13 +18,7 @@ from laila import version
 from laila.cli.main import main
 from tests.peering.support import connect, node
 from tests.support.pages import ROOT
-
-
-def git(directory: Path, *arguments: str) -> str:
-    identity = ["-c", "user.name=test", "-c", "user.email=test@example.org"]
-    return subprocess.check_output(
-        ["git", *identity, *arguments], cwd=directory, text=True, timeout=60
-    ).strip()
+from tests.support.repositories import git
 
 
 def version_in(root: Path) -> str:
