@@ -12,7 +12,7 @@ import pytest
 
 from laila import ReplicatedPool, SharedArtifactStore
 from laila.agents.liveness import Heartbeat
-from laila.backup import table_site
+from laila.backup.dump import Dump
 from laila.errors import InvalidRequest, LockRefused, LockTimeout, QuorumLost, UpgradeRequired
 from laila.locks.lock_server import ServerSettings
 from laila.locks.table_lock import TableService
@@ -115,7 +115,7 @@ def test_a_write_with_an_unknown_status_is_not_acknowledged(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with ReplicatedPool([tmp_path]) as pool:
-        monkeypatch.setattr(Client, "_commit", lambda *_: Result(max(Status) + 1, 0))
+        monkeypatch.setattr(Client, "request", lambda *_, **__: Result(max(Status) + 1, 0))
         with pytest.raises(UpgradeRequired, match="nothing was written"):
             pool["key"] = "value"
 
@@ -161,7 +161,7 @@ def test_a_backup_is_incomplete_without_rows_of_a_later_kind(
 def test_a_backup_with_rows_of_a_later_kind_is_not_restored(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(table_site, "_export_snapshot", lambda dump, _: dump.add_row("later/name", b"value"))
+    monkeypatch.setattr(Dump, "add_small_entries", lambda dump, _: dump.add_row("later/name", b"value"))
     ReplicatedPool([tmp_path / "replica"]).close()
     assert command("backup", "create", tmp_path / "backup", "--store", tmp_path / "replica") == 0
     assert command("backup", "restore", tmp_path / "backup", "--store", f"sqlite:{tmp_path}/new") != 0
