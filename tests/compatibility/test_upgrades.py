@@ -29,6 +29,7 @@ from laila.coordination.lock_queue import LockCall
 from laila.errors import UpgradeRequired
 from laila.peering.verbs.lock_operations import lock_request
 from laila.peering.verbs.table_operations import TABLE_SERVICE, TableRequest
+from laila.replication.batch import Batch
 from laila.replication.opening import open_client
 from laila.replication.protocol import ANY, Barrier
 
@@ -36,7 +37,15 @@ node = os.environ["LAILA_STORE"].split("/")[2].split(",")[0]
 peer = laila.peers[laila.add_peer(f"tcp://{node}", secret=open(os.environ["LAILA_SECRET_FILE"]).read())]
 replicas = open_client([f"laila://{node}/store"], secret=None, policy=None, timeout=60, create=False)
 lock = lambda trace: LockCall("inspect", "locks/a", trace=trace)
+def commit_in_parts(trace):
+    batch = Batch()
+    for number in range(10):
+        batch.require(bytes([number]) * 100_000, 0)
+    if trace:
+        batch.comparisons.append((100, "a later operation"))
+    replicas.commit(batch)
 for call in (
+    commit_in_parts,
     lambda trace: replicas.request(Barrier(ANY, (), trace)),
     lambda trace: peer.ask(TABLE_SERVICE, TableRequest("time", "alpha", trace=trace).to_wire()),
     lambda trace: peer.ask(TABLE_SERVICE, lock_request("alpha", [lock(trace)], several_nodes=False).to_wire()),
@@ -130,7 +139,7 @@ def test_a_request_that_a_node_is_too_old_for_names_both_versions(nodes: Nodes) 
     errors = subprocess.run(
         command, stdout=subprocess.PIPE, text=True, timeout=120, check=True
     ).stdout.splitlines()
-    assert len(errors) == 3
+    assert len(errors) == 4
     for error in errors:
         node = error.split()[0]
         assert error.startswith(

@@ -416,7 +416,8 @@ def unpack_error(envelope: bytes) -> LailaError:
 def _upgrade_required(error: InvalidRequest) -> UpgradeRequired:
     own = f"laila {full_version()}"
     older = error.node if error.level < LEVEL else f"the program that runs {own}"
+    problem = error.problem.replace("Invalid", "unknown")  # msgspec's word for a tag that it does not know
     return UpgradeRequired(
-        f"{error.node} runs laila {error.version}, which does not support this request of {own} ({error.problem}); "
+        f"{error.node} runs laila {error.version}, which does not support this request of {own} ({problem}); "
         f"upgrade {older}"
     )
