@@ -124,6 +124,7 @@ class ServedReplica:
         self.initial_members: Callable[[], Sequence[ListenAddress]] | None = None
         self._blank_reason = self.service.creation_refusal
         self._listening_since = math.inf
+        self._versions: dict[str, str] = {}
         self._stopped = threading.Event()
 
     def maintain(self, discovery: Discovery) -> None:
@@ -205,12 +206,12 @@ class ServedReplica:
         }
 
     def _version_at(self, address: str) -> str | None:
-        """Return the version in another member's hello, or None without a link to it."""
-        try:
+        """Return the version in another member's last hello, so that one that is down does not count as upgraded."""
+        with contextlib.suppress(LailaError):
             link = self.service.links.peer(address, is_urgent=False).link
-        except LailaError:
-            return None
-        return link.peer.software if link and link.peer else None
+            if link and link.peer:
+                self._versions[address] = link.peer.software
+        return self._versions.get(address)
 
     def hand_over(self) -> None:
         """If this member leads, let another one take over, so that writes do not wait for an election."""

@@ -306,7 +306,7 @@ _REPLICA = {
     "term": ("term", "Raft term; increases with each election."),
     "revision": ("revision", "Revision of the local table; increases with each log entry."),
     "level": ("level", "The store's compatibility level; `laila replicas finish-upgrade` raises it."),
-    "mixed_versions": ("mixed_versions", "1 if the members that this node reaches run different versions."),
+    "mixed_versions": ("mixed_versions", "1 if the members ran different versions when last seen."),
     "repairs_total": ("repairs", "Damaged values and tables that were replaced with intact copies."),
 }
 

@@ -168,9 +168,11 @@ def test_an_upgrade_is_finished_only_when_all_members_have_it(nodes: Nodes) -> N
 
     assert last.stop() == 0
     assert "did not answer" in processes.finish(code=2)
+    assert replica_of(first)["mixed_versions"], "a member that is down has not been upgraded"
     processes.start_next(last).ready()
     processes.wait_until_ok()
     assert "can be rolled back until" in processes.replicas("status")
+    wait_until(lambda: not replica_of(first)["mixed_versions"], "the versions to be equal")
     assert f"from {LEVEL} to {LEVEL + 1}" in processes.finish()
     wait_until(lambda: replica_of(last)["level"] == LEVEL + 1, "the level to reach the last member")
     revision = replica_of(last)["revision"]
