@@ -42,9 +42,11 @@ def status_lines(report: Mapping[str, Any]) -> list[str]:
 
 
 def _upgrade_lines(report: Mapping[str, Any]) -> list[str]:
-    if report["mixed_versions"]:
-        return ["the members run different versions; complete the upgrade, or roll it back"]
     levels = [item["supported_level"] for item in report["replicas"]]
+    if report["mixed_versions"]:
+        is_finished = min(filter(None, levels)) < (report["level"] or 0)
+        advice = "upgrade the older ones" if is_finished else "complete the upgrade, or roll it back"
+        return [f"the members run different versions; {advice}"]
     if report["level"] and None not in levels and min(levels) > report["level"]:
         return [
             "all members are upgraded, and can be rolled back until you run `laila replicas finish-upgrade`"

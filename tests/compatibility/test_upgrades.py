@@ -17,7 +17,16 @@ from laila.version import LEVEL, full_version
 from tests.compatibility import next_release
 from tests.compatibility.next_release import NEXT_VERSION
 from tests.compatibility.upgrade_drill import run_drill
-from tests.node.replicated_nodes import address_of, configure, leader_first, lose_disk, replica_of, run, start
+from tests.node.replicated_nodes import (
+    address_of,
+    configure,
+    leader_first,
+    lose_disk,
+    replica_of,
+    run,
+    start,
+    wait_for_reason,
+)
 from tests.support.running_nodes import LAILA, Nodes, Running, laila
 from tests.support.waiting import wait_until
 
@@ -195,6 +204,8 @@ def test_a_blank_node_of_the_previous_release_is_neither_rebuilt_nor_recovered(n
     processes.start_current(old)
     too_old = f"it runs laila {full_version()}, which lacks the store's compatibility level {LEVEL + 1}"
     wait_until(lambda: too_old in json.dumps(processes.status()), "the status to name the old release")
+    assert "roll" not in processes.replicas("status", code=1), "it is too late for a rollback"
+    wait_for_reason(old, f"the leader runs a later release than laila {full_version()}", never_ready=False)
 
     lose_disk(lost)
     wait_until(lambda: not replica_of(processes.cluster[0])["quorum"], "the quorum to be lost")
