@@ -169,6 +169,14 @@ def _options(parser: argparse.ArgumentParser) -> Iterator[str]:
         yield from (
             f"command {parser.prog} {flag}" for flag in action.option_strings if flag not in ("-h", "--help")
         )
+        for flag in action.option_strings:
+            yield from (f"command {parser.prog} {flag} {choice}" for choice in action.choices or ())
+    if not _children(parser):
+        for position, action in enumerate(parser._get_positional_actions()):
+            yield f"command {parser.prog} argument {position}"
+            yield from (
+                f"command {parser.prog} argument {position} {choice}" for choice in action.choices or ()
+            )
     for child in _children(parser).values():
         yield from _options(child)
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from laila.version import VERSION
+from laila.version import LEVEL, VERSION
 from tests.compatibility import messages, next_release, schema, stored_data, surface
 from tests.compatibility.golden_files import GOLDEN, extract, message_lines, text_of
 
@@ -51,6 +51,14 @@ def test_the_schema_of_a_release_has_only_grown_and_only_with_the_level(release:
         set((one / "schema.txt").read_text().splitlines()) for one in (release, GOLDEN / VERSION)
     )
     assert sorted(schema.incompatibilities(released, current)) == [], MESSAGES
+
+
+@each_release
+@pytest.mark.parametrize("file", ["messages.txt", "formats.txt"])
+def test_messages_and_formats_differ_from_a_release_only_with_the_level(release: Path, file: str) -> None:
+    """The schema does not show a new operation, frame or status, or another format."""
+    if f"level {LEVEL}" in (release / "schema.txt").read_text().splitlines():
+        assert (GOLDEN / VERSION / file).read_text() == (release / file).read_text(), "raise LEVEL"
 
 
 @pytest.mark.parametrize(
