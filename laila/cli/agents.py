@@ -25,9 +25,9 @@ from laila.system.display.formatting import plain, span, table
 _TRUST_HELP = """
 Trusted signers are the keys given with --trust and those certified under the secret in --secret-file.
 Without either option, the key of this node or user and the secret in LAILA_SECRET_FILE are used.
-Files from other signers are listed as untrusted, and their content is never printed.
+What others have signed is listed as untrusted, and its content is never printed.
 
-exit codes: 0 success; 1 no such store, no trusted result, or a task that was given up; 2 invalid arguments."""
+exit codes: 0 success; 1 {}; 2 invalid arguments."""
 _COMMON = (store_option(), *trust_options(), *NODES_OPTIONS)
 _REMOVABLE = {"finished": "tasks", "failed": "tasks", "expired": "agents"}
 _SECONDS = {"": 1, "s": 1, "m": 60, "h": 3600, "d": 86_400}
@@ -54,7 +54,7 @@ def _directory(arguments: argparse.Namespace) -> Iterator[AgentDirectory]:
 
 @command(
     "List the agents of an application, who holds which task, and the tasks that have failed.\n"
-    + _TRUST_HELP,
+    + _TRUST_HELP.format("no such store"),
     "examples:\n  laila agents --store /mnt/shared/coordination\n"
     "  laila agents --store laila://node1:7400/cluster/shop --remove finished --older-than 7d",
     *_COMMON,
@@ -149,7 +149,8 @@ def _agent_row(record: dict[str, Any]) -> list[str]:
 
 
 @command(
-    "List the results of an application's tasks, or print the first result of one task.\n" + _TRUST_HELP,
+    "List the results of an application's tasks, or print the first result of one task.\n"
+    + _TRUST_HELP.format("no such store, no trusted result, or a task that was given up"),
     "examples:\n  laila results --store /mnt/shared/coordination\n"
     "  laila results --store postgresql://laila@db/laila task-001 --wait 60",
     option("[TASK]", "print the result of this task, as JSON"),

@@ -40,7 +40,7 @@ def _command_after_options(parser: argparse.ArgumentParser) -> None:
     "Run a command while holding a lock, so that only one copy of it is active. Other copies wait as\n"
     "standbys, also through an outage of the lock service. The command and its children have ended\n"
     "before the next copy starts. The command gets this program's signals, and the lock's fencing token\n"
-    "in LAILA_LOCK_TOKEN. A lock means never at once, and not once: a second copy may repeat a job.",
+    "in LAILA_LOCK_TOKEN. Copies never overlap, but a second one may repeat a job.",
     "examples:\n"
     "  export LAILA_STORE=laila://laila:7400/cluster/shop LAILA_SECRET_FILE=credential\n"
     "  laila lock scheduler -- celery -A shop beat     one copy runs, and the others stand by\n"

@@ -17,7 +17,7 @@ from laila.node.config import KEYS, Key, load, misspelled_variables
 
 _DESCRIPTION = """\
 Run a node until it receives SIGTERM or SIGINT. It then finishes running requests within the grace
-period and exits with 0, or with 1 if some versions of a replica are still only in its write-ahead log.
+period and exits with 0, or with 1 if a replica's last checkpoint fails.
 
 Flags override environment variables (--listen overrides LAILA_LISTEN), which override the config
 file (TOML, with the same names). An invalid configuration is reported on stderr, with exit code 2."""

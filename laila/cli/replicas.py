@@ -220,7 +220,7 @@ def members(arguments: argparse.Namespace) -> None:
     "Raise the store's compatibility level to that of its members' release, once all of them run it. Until then the\n"
     "store uses only the log entries and formats of the earlier release, so its members can be rolled back.\n"
     "Afterwards they cannot: the earlier release refuses their data. It is safe to repeat the command.\n"
-    "If the replicas are directories, upgrade every program that opens them first.",
+    "Every member must answer. If the replicas are directories, upgrade every program that opens them first.",
     ("the store has the level of its members", "a member still runs an earlier release"),
     "examples:\n  laila replicas status\n  laila replicas finish-upgrade",
 )
