@@ -21,12 +21,15 @@ from functools import partial
 from laila.codec import Encoded
 from laila.pools.backend import (
     Backend,
+    BatchRemoving,
     Peek,
+    Searchable,
     Shared,
     Tagged,
     TagListing,
     Usage,
     check_key,
+    remove_unchanged,
     require_open,
 )
 from laila.pools.entries import record_digest
@@ -75,7 +78,7 @@ class _StoredKeys(Collection[str]):
         return any(key in self.keys for key in _own_keys(self.application, [str(stored)]))
 
 
-class ApplicationBackend(Backend, Shared):
+class ApplicationBackend(Backend, BatchRemoving, Searchable, Shared):
     """The records of one application in another backend, which stays its pool's to close."""
 
     def __init__(self, whole: Backend, application: str) -> None:
@@ -112,14 +115,16 @@ class ApplicationBackend(Backend, Shared):
         return self._whole.remove(self._stored(keys))
 
     def remove_unchanged(self, records: Mapping[str, Encoded]) -> int:
-        return self._whole.remove_unchanged(self._stored_records(records))
+        return remove_unchanged(self._whole, self._stored_records(records))
 
     def keys(self) -> list[str]:
         return list(self.keys_named(""))
 
     def keys_named(self, prefix: str) -> Iterable[str]:
         require_open(self)
-        return _own_keys(self._application, self._whole.keys_named(f"{self._application}/{prefix}"))
+        if isinstance(self._whole, Searchable):
+            return _own_keys(self._application, self._whole.keys_named(f"{self._application}/{prefix}"))
+        return _own_keys(self._application, self._whole.keys())
 
     def measure(self, *, sizes: bool) -> Usage:
         keys = self.keys()
@@ -143,11 +148,12 @@ class ApplicationBackend(Backend, Shared):
         return record and record_digest(record)
 
     def feed(self) -> Feed | None:
-        feed = self._whole.feed()
+        feed = self._whole.feed() if isinstance(self._whole, Shared) else None
         return None if feed is None else feed_of(feed, self._application)
 
     def require_exact_swap(self, after: Encoded) -> None:
-        self._whole.require_exact_swap(after)
+        if isinstance(self._whole, Shared):
+            self._whole.require_exact_swap(after)
 
     def close(self) -> None:
         """Do nothing, because the files and connections are those of the whole backend."""

@@ -192,35 +192,13 @@ class Backend(ABC):
     def swap(self, key: str, before: Encoded | None, after: Encoded | None) -> bool:
         """Atomically replace `before` with `after`, and return whether it did. One may be None, for no record."""
 
-    def require_exact_swap(self, after: Encoded) -> None:  # noqa: B027  # most backends have nothing to check
-        """Raise StorageError if a `swap` to this record could succeed although the old one has just been removed."""
-
     @abstractmethod
     def remove(self, keys: Sequence[str]) -> int:
         """Remove the records of one or more distinct keys, and return how many there were."""
 
-    def remove_unchanged(self, records: Mapping[str, Encoded]) -> int:
-        """Remove one or more records, except those replaced since they were read. Return how many were removed."""
-        removed = 0
-        for key, record in records.items():
-            with after_change(self, removed):
-                removed += remove_if(self, key, record)
-        return removed
-
     @abstractmethod
     def keys(self) -> list[str]:
         """Return all keys."""
-
-    def keys_named(self, prefix: str) -> Iterable[str]:
-        """Return at least the keys of the entries whose names begin with `prefix`, which is not empty.
-
-        Without an index of names that is every key, piece by piece if possible. A key may be repeated.
-        """
-        return self.keys()
-
-    def keys_from(self, prefix: str) -> Iterable[str]:
-        """Return at least the keys of a table's rows that begin with `prefix`."""
-        return list(self.keys_named(prefix))
 
     @abstractmethod
     def measure(self, *, sizes: bool) -> Usage:
@@ -229,10 +207,6 @@ class Backend(ABC):
     @abstractmethod
     def clear(self) -> None:
         """Remove all records."""
-
-    def feed(self) -> Feed | None:
-        """Return the notifications about the writes of other processes, if there are any."""
-        return None
 
     @abstractmethod
     def close(self) -> None:
@@ -249,6 +223,13 @@ class Shared(ABC):
     @abstractmethod
     def fingerprint(self, key: str) -> object:
         """Return a value that changes with the key's record and is cheaper to read, or None if there is none."""
+
+    def feed(self) -> Feed | None:
+        """Return the notifications about the writes of other processes, if there are any."""
+        return None
+
+    def require_exact_swap(self, after: Encoded) -> None:  # noqa: B027  # most backends have nothing to check
+        """Raise StorageError if a `swap` to this record could succeed although the old one has just been removed."""
 
 
 class PoolIdentity(NamedTuple):
@@ -270,6 +251,17 @@ class Served(ABC):
         """Ask the server who it is. This changes nothing there."""
 
 
+class Searchable(ABC):
+    """A backend that finds entries by name with less work or memory than a list of all its keys takes."""
+
+    @abstractmethod
+    def keys_named(self, prefix: str) -> Iterable[str]:
+        """Return at least the keys of the entries whose names begin with `prefix`, which is not empty.
+
+        Without an index of names that is every key, piece by piece if possible. A key may be repeated.
+        """
+
+
 class GroupCommitting(ABC):
     """A backend that can store the records of independent calls together."""
 
@@ -279,6 +271,14 @@ class GroupCommitting(ABC):
     @abstractmethod
     def write_group(self, items: Sequence[tuple[str, Encoded]]) -> set[str]:
         """Store records, and return the keys of those that were stored; see `Pool._put_group`."""
+
+
+class BatchRemoving(ABC):
+    """A backend that removes many unchanged records faster than with one `swap` after the other."""
+
+    @abstractmethod
+    def remove_unchanged(self, records: Mapping[str, Encoded]) -> int:
+        """Remove one or more records, except those replaced since they were read. Return how many were removed."""
 
 
 class Versioned(ABC):
@@ -319,6 +319,10 @@ class Tagged(ABC):
     @abstractmethod
     def remove_tagged(self, key: str, tag: str) -> bool:
         """Remove a record if it has this tag, and return whether it did."""
+
+    @abstractmethod
+    def keys_from(self, prefix: str) -> Iterable[str]:
+        """Return at least the keys of a table's rows that begin with `prefix`."""
 
 
 class TagListing(ABC):
@@ -442,6 +446,17 @@ def remove_if(backend: Backend, key: str, record: Encoded) -> bool:
         if isinstance(error, StorageError) and error.reason != "ENOTSUP":
             raise
     return bool(backend.remove([key]))
+
+
+def remove_unchanged(backend: Backend, records: Mapping[str, Encoded], *, in_batch: bool = True) -> int:
+    """Remove one or more records, except those replaced since they were read. Return how many were removed."""
+    if in_batch and isinstance(backend, BatchRemoving):
+        return backend.remove_unchanged(records)
+    removed = 0
+    for key, record in records.items():
+        with after_change(backend, removed):
+            removed += remove_if(backend, key, record)
+    return removed
 
 
 def encode_keys(backend: Backend, keys: Iterable[str]) -> list[bytes]:

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 
 from laila.codec import Encoded
 from laila.pools.backend import Backend, Served, Shared
-from laila.system.subscriptions import Subscriptions
+from laila.system.subscriptions import Feed, Subscriptions
 
 _FINGERPRINT_FROM = 1 << 16
 """Bytes from which reading a watched record again costs more than asking for its fingerprint."""
@@ -32,7 +32,10 @@ class Changes(Subscriptions):
 
     def subscribe(self, key: str, wake: Callable[[], object]) -> None:
         """Call `wake` after each write of the key, including those that the backend's feed reports."""
-        self.add(key, wake, self._backend.feed())
+        self.add(key, wake, self.feed())
+
+    def feed(self) -> Feed | None:
+        return None if self._shared is None else self._shared.feed()
 
     @property
     def reports_all_writes(self) -> bool:

@@ -14,7 +14,7 @@ from typing import Self
 
 from laila.codec import Encoded
 from laila.errors import BadValue, Corrupt
-from laila.pools.backend import Backend, EntrySummary, Peek
+from laila.pools.backend import Backend, EntrySummary, Peek, Searchable
 from laila.pools.entries import EXPIRING, MAX_TIME, Origin, origin_of, record_header
 from laila.pools.ids import is_random_id, split_reference
 from laila.system.activity import checkpoint
@@ -110,7 +110,7 @@ def matching(backend: Backend, prefix: str) -> list[tuple[str, EntrySummary]]:
 
 def candidates(backend: Backend, prefix: str) -> Iterable[str]:
     """Return at least the keys of the entries whose names begin with `prefix`."""
-    return backend.keys_named(prefix) if prefix else backend.keys()
+    return backend.keys_named(prefix) if prefix and isinstance(backend, Searchable) else backend.keys()
 
 
 def entry_summaries(backend: Backend, keys: Iterable[str]) -> Iterator[tuple[str, EntrySummary]]:

@@ -70,6 +70,7 @@ from laila.pools.backend import (
     before_change,
     may_have_run,
     remove_if,
+    remove_unchanged,
 )
 from laila.pools.entries import (
     MAX_TIME,
@@ -655,7 +656,7 @@ def _delete_entries(
         with after_change(pool.backend, count):
             # Histories go first, so that a call that was interrupted can be repeated.
             _delete_batches(pool, pool.index.listed_keys(items & going.keys()), should_remove, renew)
-            count += pool.backend.remove_unchanged(going) if going else 0
+            count += remove_unchanged(pool.backend, going) if going else 0
     with after_change(pool.backend, count):
         pool.index.discard(list(items))  # it keeps the versions that still exist
         present = compress(unread, pool.backend.find(list(unread))) if unread else ()

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING
 from laila.codec import Encoded
 from laila.errors import BadValue, EntryNotFound, LailaError, OutcomeUnknown, StorageError
 from laila.pools import manifest_index
-from laila.pools.backend import Transaction, before_change, may_have_run
+from laila.pools.backend import Transaction, before_change, may_have_run, remove_unchanged
 from laila.pools.entries import Entry, record_digest
 from laila.pools.ids import (
     BLUEPRINT,
@@ -183,7 +183,7 @@ def _forget_one_if(pool: Pool, key: str, version: str) -> bool:
                 if record_digest(record) == digests[stored]
             }
             if old:
-                pool.backend.remove_unchanged(old)
+                remove_unchanged(pool.backend, old)
         pool.index.discard(history)
     except LailaError as error:  # as it is, it would say that nothing was removed
         raise OutcomeUnknown(

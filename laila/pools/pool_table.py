@@ -26,7 +26,7 @@ from laila.coordination.table import (
 )
 from laila.errors import BadConfig, Corrupt, StorageError
 from laila.pools import record_format
-from laila.pools.backend import Backend, DatedListing, Served, Tagged, before_change
+from laila.pools.backend import Backend, DatedListing, Searchable, Served, Tagged, before_change
 from laila.pools.changes import Changes
 from laila.pools.entries import record_digest
 from laila.pools.expiry import recent_time
@@ -231,7 +231,7 @@ class PoolTable(DirectTable):
 
     def _rows_from(self, prefix: str) -> Iterator[str]:
         """Yield the keys of the records that are rows, and begin with this prefix."""
-        for key in self._backend.keys_from(prefix):
+        for key in self._tagged.keys_from(prefix):
             if key.startswith(prefix) and key.endswith(TABLE_ROW):
                 yield key
 
@@ -242,7 +242,11 @@ class PoolTable(DirectTable):
 def lock_records(backend: Backend) -> set[str]:
     """Return the keys of the records that locks need: their rows, and the identity by which clients know the table."""
     prefixes = tuple(_PREFIX + space for space in LOCK_SPACES)
-    keys = {key for key in backend.keys_from(_PREFIX) if key.startswith(prefixes) and key.endswith(TABLE_ROW)}
+    keys = {
+        key
+        for key in with_tags(backend).keys_from(_PREFIX)
+        if key.startswith(prefixes) and key.endswith(TABLE_ROW)
+    }
     if keys:
         keys.add(_record_key(_IDENTITY))
     return keys
@@ -287,6 +291,10 @@ class _Digests(Tagged):
         with before_change():
             (current,) = self.read_tagged([key])
         return current is not None and current[1] == tag and self._backend.swap(key, current[0], after)
+
+    def keys_from(self, prefix: str) -> list[str]:
+        backend = self._backend
+        return list(backend.keys_named(prefix)) if isinstance(backend, Searchable) else backend.keys()
 
 
 def _record_key(key: str) -> str:

@@ -222,7 +222,7 @@ class _Scanner:
         self._idle_factor = PAUSE_FACTOR
         self._next_expiry = math.inf
         """The monotonic time at which a known entry may have expired."""
-        pool.changes.add_listener(self._note, pool.backend.feed())
+        pool.changes.add_listener(self._note, pool.changes.feed())
 
     def close(self) -> None:
         self._pool.changes.remove_listener(self._note)

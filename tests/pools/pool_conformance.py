@@ -18,6 +18,7 @@ from laila.codec import Encoded
 from laila.macros.defaults import DefaultPolicy
 from laila.peering.manifests import Manifest
 from laila.pools import MemoryPool, Pool
+from laila.pools.backend import remove_unchanged
 from laila.pools.entries import constant, variable
 from laila.pools.expiry import NOTICE_KEY
 from tests.pools.writer import count_up
@@ -356,7 +357,7 @@ class PoolConformance:
     def test_only_unchanged_records_are_removed(self, pool: Pool) -> None:
         old, new = constant("old").record, constant("new").record
         pool.put_many([("a", old), ("b", new), ("c", old)])
-        assert pool.backend.remove_unchanged(dict.fromkeys("abcd", old)) == 2
+        assert remove_unchanged(pool.backend, dict.fromkeys("abcd", old)) == 2
         assert pool.keys() == ["b"]
 
     def test_a_swap_is_local_and_takes_any_key_and_any_buffer(self, pool: Pool) -> None:

@@ -41,6 +41,7 @@ from laila.pools.backend import (
     Backend,
     GroupCommitting,
     Peek,
+    Searchable,
     Shared,
     Usage,
     after_change,
@@ -150,7 +151,7 @@ class FilesystemPool(Pool):
         self.opener = partial(FilesystemPool, self.path)
 
 
-class FilesystemBackend(Backend, Shared, GroupCommitting):
+class FilesystemBackend(Backend, Searchable, Shared, GroupCommitting):
     writes_in_order = False
 
     def __init__(self, path: Path) -> None:

@@ -15,7 +15,7 @@ from typing import ClassVar
 
 from laila.codec import Encoded
 from laila.errors import LimitExceeded
-from laila.pools.backend import Backend, Usage, Versioned, check_key, require_open
+from laila.pools.backend import Backend, Searchable, Usage, Versioned, check_key, require_open
 from laila.pools.backends.name_index import NameIndex, has_same_name
 from laila.pools.base import Pool, PoolCapabilities
 from laila.pools.ids import random_id
@@ -81,7 +81,7 @@ class MemoryPool(Pool):
         self.backend.max_bytes = limit
 
 
-class MemoryBackend(Backend, Versioned):
+class MemoryBackend(Backend, Searchable, Versioned):
     recheck_interval = math.inf
 
     def __init__(self, max_entries: int | None, max_bytes: int | None) -> None:

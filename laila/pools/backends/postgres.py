@@ -33,7 +33,9 @@ from typing import Any, ClassVar, NamedTuple, TypeVar
 from laila.codec import Encoded
 from laila.errors import Corrupt
 from laila.pools.backend import (
+    BatchRemoving,
     PoolIdentity,
+    Searchable,
     Tagged,
     TagListing,
     Usage,
@@ -141,7 +143,7 @@ class PostgresPool(Pool):
         self.server = self.backend.server
 
 
-class PostgresBackend(ServerBackend, Tagged, TagListing):
+class PostgresBackend(ServerBackend, BatchRemoving, Searchable, Tagged, TagListing):
     def __init__(self, options: ServerOptions) -> None:
         timeout = options.timeout
         self._sessions = PostgresSessions(
@@ -230,6 +232,9 @@ class PostgresBackend(ServerBackend, Tagged, TagListing):
 
     def keys_named(self, prefix: str) -> list[str]:
         return self._keys("AND name <> '' AND name >= $2 AND name < $3", *name_range(prefix))
+
+    def keys_from(self, prefix: str) -> list[str]:
+        return self.keys_named(prefix)
 
     def tags_named(self, prefix: str) -> list[tuple[str, str]]:
         keys = self.keys_named(prefix) if prefix else self.keys()

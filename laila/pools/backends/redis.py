@@ -26,6 +26,7 @@ from laila.codec import Buffer, Encoded
 from laila.errors import Busy, LimitExceeded, StorageError
 from laila.pools.backend import (
     PoolIdentity,
+    Searchable,
     Usage,
     after_change,
     decode_keys,
@@ -143,7 +144,7 @@ class RedisPool(Pool):
         self.server = self.backend.server
 
 
-class RedisBackend(ServerBackend):
+class RedisBackend(ServerBackend, Searchable):
     durability = "depends on the server"
 
     def __init__(self, options: ServerOptions) -> None:

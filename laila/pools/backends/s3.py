@@ -40,8 +40,10 @@ from laila.codec import Encoded
 from laila.errors import BadConfig, Corrupt, StorageError
 from laila.pools.backend import (
     MAX_KEY_BYTES,
+    BatchRemoving,
     DatedListing,
     PoolIdentity,
+    Searchable,
     Tagged,
     TagListing,
     Usage,
@@ -219,7 +221,7 @@ class S3Pool(Pool):
         self.bucket = self.backend.bucket
 
 
-class S3Backend(ServerBackend, DatedListing, Tagged, TagListing):
+class S3Backend(ServerBackend, BatchRemoving, DatedListing, Searchable, Tagged, TagListing):
     durability = "depends on the server"
     peeks_cheaply = True
     writes_in_order = False

@@ -25,7 +25,9 @@ from laila.errors import Corrupt, StorageError
 from laila.pools.backend import (
     PEEK,
     Backend,
+    BatchRemoving,
     Peek,
+    Searchable,
     Shared,
     TagListing,
     Usage,
@@ -34,6 +36,7 @@ from laila.pools.backend import (
     decode_keys,
     encode_keys,
     encode_records,
+    remove_unchanged,
     require_open,
 )
 from laila.pools.backends.name_index import indexed_name, name_range
@@ -101,7 +104,7 @@ class SqlitePool(Pool):
         self.opener = partial(SqlitePool, self.path)
 
 
-class SqliteBackend(Backend, Shared, TagListing):
+class SqliteBackend(Backend, BatchRemoving, Searchable, Shared, TagListing):
     recheck_interval = 0.1  # SQLite tells no other process about a commit
 
     def __init__(self, path: Path) -> None:
@@ -146,7 +149,7 @@ class SqliteBackend(Backend, Shared, TagListing):
             if not is_full(error):
                 raise
         # The log may still have space for one at a time.
-        return super().remove_unchanged(records)
+        return remove_unchanged(self, records, in_batch=False)
 
     def remove(self, keys: Sequence[str]) -> int:
         encoded = encode_keys(self, keys)
