@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any
 
 import yaml
+from prometheus_client.parser import text_string_to_metric_families
 
 from laila.cli.main import COMMANDS, main, make_parser
 from laila.lab.report.result import RunResult
@@ -99,8 +100,17 @@ def observed(root: Path) -> Iterator[str]:
             yield f"laila {line}: exit code {code}"
             result = json.loads(output.buffer.getvalue().splitlines()[-1])
             yield from (f"laila {line}: field {field}" for field in stored_data.fields_of(result))
-        metrics = re.findall(r"^# TYPE (laila_\S+) (\S+)", node.get("/metrics").body.decode(), re.MULTILINE)
-        yield from (f"metric {name} {kind}" for name, kind in metrics)
+        yield from _metrics(node.get("/metrics").body.decode())
+
+
+def _metrics(page: str) -> Iterator[str]:
+    """Yield each metric with its type, and the labels of those that have a value."""
+    for name, kind in re.findall(r"^# TYPE (laila_\S+) (\S+)", page, re.MULTILINE):
+        yield f"metric {name} {kind}"
+    for family in text_string_to_metric_families(page):
+        for sample in family.samples:
+            if sample.name.startswith("laila_"):
+                yield from (f"metric {sample.name} label {label}" for label in sample.labels)
 
 
 def _python() -> Iterator[str]:
