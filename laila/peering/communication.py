@@ -165,6 +165,7 @@ class Communication(Completable):
             answers,
             MemoryBudget(limits.body_budget),
             self.peers,
+            self.links,
             self._check_relayed,
             lambda: self.relay_spool,
         )
