@@ -118,8 +118,11 @@ class TestNetworkFaultsOfContainers(FaultConformance):
             with pytest.raises(LabError, match="set LAILA_BASE_IMAGE"):
                 other.require(Agents).open("node1")
         monkeypatch.setenv(MODE_VARIABLE, "nowhere")
-        with pytest.raises(BadConfig, match="must be auto, host or side, not 'nowhere'"):
-            persistent_labs.attached(run_registry.load(driver.run.run_id))
+        with (
+            persistent_labs.attached(run_registry.load(driver.run.run_id)) as other,
+            pytest.raises(BadConfig, match="must be auto, host or side, not 'nowhere'"),
+        ):
+            other.require(Packets)
 
 
 @pytest.mark.thorough
