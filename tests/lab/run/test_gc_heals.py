@@ -17,7 +17,7 @@ from laila.lab.run import persistent_labs
 from tests.support.compose_projects import IMAGE, need_engine, project
 from tests.support.fault_holder import is_ready
 from tests.support.killed_controller import breaking, collected, kill_when, run_of, silent
-from tests.support.labs import collects, lab, processes_of
+from tests.support.labs import collects, lab, processes_of, typed
 from tests.support.tiny_labs import tiny_toml
 from tests.support.waiting import wait_until
 
@@ -26,7 +26,8 @@ pytestmark = pytest.mark.real
 
 def up(folder: Path, driver: str, nodes: int) -> run_registry.Run:
     (folder / "tiny.toml").write_text(f'image = "{IMAGE}"\n{tiny_toml(nodes)}')
-    started = lab("up", str(folder / "tiny.toml"), "--driver", driver, "--json")
+    # In this process, the link proxy would stay its child, and become a zombie when `gc` ends it.
+    started = typed("up", str(folder / "tiny.toml"), "--driver", driver, "--json")
     assert started.returncode == 0, started.stderr
     return run_registry.load(json.loads(started.stdout)["run_id"])
 
