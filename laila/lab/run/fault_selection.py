@@ -9,11 +9,14 @@ from dataclasses import dataclass
 from laila.errors import BadConfig, LabError
 from laila.lab import faults
 from laila.lab.drivers.base import Driver
+from laila.lab.drivers.linux import disks
 from laila.lab.faults.base import FaultContext
 from laila.lab.faults.damage import Damage
+from laila.lab.faults.disk_faults import DiskFull, SlowFsync
 from laila.lab.faults.kill_client import KillClient
 from laila.lab.faults.link_faults import NetworkFault
 from laila.lab.faults.pods.base import PodFault
+from laila.lab.faults.power import PowerLoss
 from laila.lab.faults.requests.base import RequestFault
 from laila.lab.faults.schedule import NONE, FaultSpec, Schedule
 from laila.lab.run.plan import ALL, Plan
@@ -80,6 +83,9 @@ def _no_target(spec: FaultSpec, driver: Driver, workload_names: Collection[str])
     kind = faults.fault_class(spec)
     if issubclass(kind, NetworkFault):
         return kind.no_links(driver, spec)
+    needs_disk = kind in (DiskFull, PowerLoss, SlowFsync) and kind.unsupported_reason(driver, spec)
+    if needs_disk and disks.is_diskless(driver.run, driver.topology):
+        return "the nodes have a read-only file system and no writable volume, so they write to no disk"
     return kind.unsupported_reason(driver, spec) if issubclass(kind, Damage) else ""
 
 

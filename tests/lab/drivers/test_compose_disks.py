@@ -51,6 +51,17 @@ def test_a_node_whose_state_is_in_memory_has_no_disk() -> None:
     assert "a has no disk of its own" in compose_disks.plan(stateless, {"a": ("a", "/run/state")}).why
 
 
+def test_only_a_node_that_cannot_write_to_any_disk_is_diskless() -> None:
+    project = table(stateless="", reader="data", writer="data", writable_root="", borrower="")
+    services = project["services"]
+    for name in services.keys() - {"writable_root"}:
+        services[name]["read_only"] = True
+    services["reader"]["volumes"][0]["read_only"] = True
+    services["borrower"]["volumes_from"] = ["writer"]
+    plan = compose_disks.plan(project, {name: (name, "") for name in services})
+    assert plan.diskless == ["stateless", "reader"]
+
+
 @pytest.mark.parametrize(
     "volume", [{"external": True}, {"driver": "nfs"}, {"driver_opts": {"type": "tmpfs"}}]
 )

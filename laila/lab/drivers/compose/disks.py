@@ -34,6 +34,8 @@ class DiskPlan:
     """For each node that has a disk of its own, where it mounts it."""
     why: str = ""
     """Why some node has no disk of its own, and what to do; empty when all have one."""
+    diskless: list[str] = field(default_factory=list)
+    """The nodes that can write only to memory."""
 
 
 def name_volumes(table: Table, service: str, of_image: Iterable[str], labels: Mapping[str, str]) -> None:
@@ -59,6 +61,16 @@ def _in_memory(settings: Table) -> set[str]:
     return {path.rstrip("/") for path in paths}
 
 
+def _is_diskless(settings: Table) -> bool:
+    """Whether a service can write only to a tmpfs."""
+    if not settings.get("read_only") or settings.get("volumes_from"):
+        return False
+    return all(
+        mount["type"] == "tmpfs" or mount.get("read_only") or mount["target"] in LAB_MOUNTS
+        for mount in settings["volumes"]
+    )
+
+
 def plan(table: Table, nodes: Mapping[str, tuple[str, str]]) -> DiskPlan:
     """Plan the disks. `nodes` maps each service to its node and to its state directory, if the topology gives one.
 
@@ -74,6 +86,8 @@ def plan(table: Table, nodes: Mapping[str, tuple[str, str]]) -> DiskPlan:
             raise BadConfig(
                 f"{service} mounts no volume at {state}; mount a named one there, or change `state`"
             )
+        if _is_diskless(settings):
+            disk_plan.diskless.append(node)
         others = {
             volume for other, volumes in written.items() if other != service for volume in volumes.values()
         }

@@ -391,7 +391,8 @@ class ComposeProject:
             compose_file.set_driver_options(table, volume, engine.disk_options(disk))
         volumes = {f"{self.name}_{volume}": disk for volume, disk in plan.disks.items()}
         kind = disks.DIRECTORY if plan.why else disks.EXT4
-        record(self._driver, disks={"kind": kind, "why": plan.why, "volumes": volumes, "states": plan.states})
+        layout = {"volumes": volumes, "states": plan.states, "diskless": plan.diskless}
+        record(self._driver, disks={"kind": kind, "why": plan.why, **layout})
 
     def _image_volumes(self, table: Table, service: str) -> list[str]:
         """The paths that a service's image declares with VOLUME; none if it has not been pulled or built yet."""

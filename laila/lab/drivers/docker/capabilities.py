@@ -316,8 +316,10 @@ class ContainerDisks(Disks):
 
     def why_unusable(self) -> str:
         driver = self._driver
-        has_volumes = driver.run.facts.get(disks.FACT, {}).get("volumes")
-        return "" if has_volumes else unsupported_reason(driver, StateDisks)
+        names = set(driver.run.facts.get(disks.FACT, {}).get("volumes", {}).values())
+        # The disk of an extra node has its name. It does not count, because `power-loss` leaves such nodes alone.
+        extra = {node.name for node in driver.topology.extra_nodes}
+        return "" if names - extra else unsupported_reason(driver, StateDisks)
 
     def storage(self, names: Collection[str]) -> list[DataDirectory]:
         return self._storage(names)

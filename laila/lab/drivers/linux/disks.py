@@ -80,6 +80,11 @@ def limited(run: Run) -> bool:
     return run.facts.get(FACT, {}).get("kind") in (EXT4, TMPFS)
 
 
+def is_diskless(run: Run, topology: Topology) -> bool:
+    """Whether the nodes of the system can write only to memory, so that a fault of a disk has no target."""
+    return set(topology.system_names) <= set(run.facts.get(FACT, {}).get("diskless", ()))
+
+
 @dataclass(frozen=True, slots=True)
 class LoopDisks:
     """The disks of one run, as files in `directory`. The object is stateless: it asks the kernel which disks exist."""
