@@ -15,6 +15,7 @@ import laila
 from laila.errors import Closed, DeadlineExceeded, PeerLost
 from laila.macros.defaults import DefaultPolicy
 from laila.peering.limits import Limits
+from laila.peering.wire import session
 from tests.peering.support import FAST, IMPATIENT, SECRET, child, node
 from tests.support.ports import free_port
 from tests.support.waiting import wait_until
@@ -187,6 +188,8 @@ def test_calls_flat_in_memory() -> None:
                     for _ in range(100):
                         peer.remember(entry, pool_nickname="store")
 
+        # The pool of receive buffers is bounded, but grows whenever more threads than before happen to read at once.
+        session._spare.extend(memoryview(bytearray(session.SCRATCH)) for _ in range(4))
         work(1000)
         gc.collect()
         tracemalloc.start()
