@@ -38,7 +38,7 @@ def ask(argv: list[str], **request: object) -> dict[str, object]:
 @pytest.mark.real
 @pytest.mark.linux
 def test_each_entry_point_runs_without_laila(archive: Path) -> None:
-    assert ask([*command(FAULT_AGENT, archive), "--measure-only"], op="lease", seconds=5) == {"seconds": 5}
+    assert ask([*command(FAULT_AGENT, archive), "--measure-only"], op="lease", seconds=5) is None
     hello = ask([*command(SUPERVISOR, archive), "serve", str(archive.parent)], op="hello")
     assert hello["python"] == sys.executable
     refusal = subprocess.run(
