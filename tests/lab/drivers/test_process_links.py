@@ -5,6 +5,7 @@ What faults do to these links is shown by `test_fault_network`.
 
 from __future__ import annotations
 
+import contextlib
 import os
 import signal
 import socket
@@ -240,7 +241,8 @@ def test_links_outlive_every_controller_and_end_with_the_run(home: Path) -> None
         assert driver.remove() == []
         assert driver.leftovers() == []
     assert processes_of(run.run_id) == []
-    os.waitpid(proxy, 0)  # `laila lab up` would have ended, and left that to init
+    with contextlib.suppress(ChildProcessError):  # except with --thorough, its parent is the fork server
+        os.waitpid(proxy, 0)  # `laila lab up` would have ended, and left that to init
     run.forget()
 
 
