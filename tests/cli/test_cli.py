@@ -287,15 +287,21 @@ def test_short_commands_import_nothing_heavy(command: str, tmp_path: Path) -> No
     assert [name for name in f"{NEVER} {UNNEEDED[command]}".split() if name in loaded] == needed
 
 
-def test_lab_without_its_extra_names_the_extra() -> None:
+def test_lab_without_its_extra_names_the_extra(tmp_path: Path) -> None:
     """`laila lab` on a plain installation says what to install."""
-    code = "import sys\nsys.modules['laila.cli.lab'] = None\n"
-    code += "from laila.cli.main import main\nsys.exit(main(['lab', 'check', 'replicated']))"
+    extra = "docker testcontainers paramiko numpy psycopg pymysql h11 hpack pamqp pymongo"
+    code = f"import sys\nsys.modules.update(dict.fromkeys({extra.split()}))\n"
+    code += "from laila.cli.main import main\nsys.exit(main(['lab', 'check', 'replicated', '--driver', 'docker']))"
     done = subprocess.run(
-        [sys.executable, "-c", code], env=environment(), capture_output=True, check=False, timeout=60
+        [sys.executable, "-c", code],
+        env=environment({"LAILA_LAB_HOME": str(tmp_path)}),
+        cwd=tmp_path,
+        capture_output=True,
+        check=False,
+        timeout=60,
     )
     assert done.returncode == 2
-    assert done.stderr.decode().endswith("not installed; run: pip install 'laila-kit[lab]'\n")
+    assert done.stderr.decode().endswith("needs the Docker SDK: pip install 'laila-kit[lab]'\n")
 
 
 def test_closed_pipe_is_no_traceback(shell: Shell) -> None:
