@@ -88,6 +88,7 @@ def mount_at(target: str, service: Table) -> Table:
 
 
 def replace_in_settings(service: Table, old: str, new: str) -> None:
+    assert any(old in value for value in service["environment"].values()), f"no setting has {old}"
     service["environment"] = {key: value.replace(old, new) for key, value in service["environment"].items()}
 
 
@@ -132,7 +133,7 @@ def other_secret(table: Table, directory: Path) -> None:
 
 
 def own_store(table: Table, directory: Path) -> None:
-    replace_in_settings(table["services"]["node3"], "@node1:7400+node2:7400+", "@node8:7400+node9:7400+")
+    replace_in_settings(table["services"]["node3"], "//node1:7400,node2:7400,", "//node8:7400,node9:7400,")
 
 
 def renamed_store(table: Table, directory: Path) -> None:
