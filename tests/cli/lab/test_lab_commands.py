@@ -17,6 +17,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+import psutil
 import pytest
 
 from laila.cli import lab as cli
@@ -327,6 +328,10 @@ def ran(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Any]]:
             patch.setenv("LAILA_LAB_HOME", home)
             assert lab("down").stdout == f"down: {run_id}\n"
     assert processes_of(run_id) == []
+    # The commands ran in this process. Real ones would have ended, and left the processes of the lab to init.
+    for child in psutil.Process().children():
+        if child.status() == psutil.STATUS_ZOMBIE:
+            child.wait()
 
 
 @pytest.fixture
