@@ -147,7 +147,7 @@ def _encode_tree(value: Any, rewrite: Rewrite | None) -> Encoded:
             f"laila copied data from {encoder.device} to main memory, and does not store the device: move the value "
             "back after reading it. To avoid this warning, move it to the CPU first"
         )
-    if type_registry.outdated or unknown_fields.lossy:
+    if encoder.classes or encoder.has_custom or type_registry.outdated:
         _note_risks(value, encoder, rewrite)
     return tuple.__new__(Encoded, (head, tuple(encoder.buffers)))
 
@@ -159,7 +159,9 @@ def _note_risks(value: Any, encoder: Encoder, rewrite: Rewrite | None) -> None:
         _warn(unknown_fields.warning(cls))
     if rewrite is None:
         return
-    if classes or (encoder.has_custom and unknown_fields.lossy) or unknown_fields.has_lookalike(value):
+    # Another release may have stored fields of a class, even if this process has not seen any yet.
+    classes |= encoder.classes.difference(type_registry.outdated)
+    if classes or encoder.has_custom or unknown_fields.has_lookalike(value):
         rewrite.untraceable = classes
 
 

@@ -370,7 +370,9 @@ def _custom(decoder: Decoder, node: list[Any]) -> Any:
     registration = type_registry.find(name, "custom")
     assert registration.decode is not None
     rewrite = decoder.rewrite
-    keys = {} if type(part) in FLAT else unknown_fields.keys_in(part)  # before the function can change them
+    keys = {}
+    if rewrite is not None and type(part) not in FLAT:
+        keys = unknown_fields.keys_in(part)  # before the function can change them
     try:
         value = registration.decode(part)
     except Exception as error:
@@ -378,10 +380,8 @@ def _custom(decoder: Decoder, node: list[Any]) -> Any:
             registration,
             f"whose decode function failed ({error!r}): make that function accept the stored form",
         ) from error
-    if keys and type(value) is registration.cls:
-        unknown_fields.note_lossy(registration, keys, value)
-        if rewrite is not None:
-            rewrite.note_keys(registration, keys, type_registry.call_encode(registration, value))
+    if rewrite is not None and keys and type(value) is registration.cls:
+        rewrite.note_keys(registration, keys, type_registry.call_encode(registration, value))
     return value
 
 

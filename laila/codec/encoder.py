@@ -43,6 +43,7 @@ class Encoder:
 
     __slots__ = (
         "buffers",
+        "classes",
         "device",
         "has_custom",
         "items",
@@ -54,6 +55,8 @@ class Encoder:
 
     def __init__(self, rewrite: Rewrite | None = None) -> None:
         self.rewrite = rewrite
+        self.classes: set[type] = set()
+        """The user's classes with fields, of which the value has objects."""
         self.has_custom = False
         """Whether an encode function has returned a container, from which it may have dropped keys."""
         self.outdated_objects: dict[int, Any] = {}
@@ -274,6 +277,8 @@ def _adapted(encoder: Encoder, value: Any, depth: int) -> list[Any]:
         raise
     except Exception as error:
         raise adapter.refusal(value, f"that cannot be encoded: {error}") from error
+    if type_adapter.match is not None:
+        encoder.classes.add(kind)
     if kind in outdated:
         parts = unknown_fields.merge(kind, parts, encoder.unknown_fields_of(value))
     return encoder.extend(node, parts[len(node) - 2 :], inner, lambda index: type_adapter.step)
@@ -327,6 +332,7 @@ def _dataclass(registration: RegisteredClass, encoder: Encoder, value: Any, dept
         parts = [getattr(value, name) for name in names]
     except AttributeError as error:
         raise BadValue(f"a {type(value).__qualname__} is missing one of its fields: {error}") from error
+    encoder.classes.add(type(value))
     if type(value) in outdated and (unknown := encoder.unknown_fields_of(value)):
         names += tuple(unknown[FIELDS])
         parts += unknown[FIELDS].values()

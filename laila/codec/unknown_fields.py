@@ -7,8 +7,9 @@ knows which unknown fields belong to it. No unknown field is dropped silently:
   that was read, and they are written whenever that object is. The object itself does not show them.
 - A copy is not traceable, nor is an object without weak references outside of an `update`. If the write replaces a
   known record, `Rewrite` finds the object's predecessor, or refuses the write.
-- An entry with an untraceable object of an outdated class, or with a dict that has the fields of one, is compared with
-  the stored entry that it would replace. It is refused if that has unknown fields which it lacks.
+- An entry with an untraceable object, or with a dict that has the fields of an outdated class, is compared with the
+  stored entry that it would replace. It is refused if that has unknown fields which it lacks. Until a class is
+  outdated, none of its objects is traceable.
 - A write that replaces nothing erases nothing, and an old program must still be able to store new objects. But the
   object may be a copy, so encoding it warns.
 
@@ -27,7 +28,7 @@ from msgpack import ExtType
 from laila.codec import type_registry
 from laila.codec.msgpack_head import Buffer
 from laila.codec.type_registry import RegisteredClass
-from laila.errors import BadValue, Corrupt, UnsupportedType
+from laila.errors import Corrupt, UnsupportedType
 
 UnknownFields = dict[int, Any]
 """The index of an object's part -> what was taken out of it: a dict of fields, or a list of their names."""
@@ -40,11 +41,6 @@ _MAX_NAMES = 1024
 _Path = tuple[Any, ...]
 
 _by_object: dict[int, tuple[weakref.ref[Any], UnknownFields]] = {}
-lossy: set[type] = set()
-"""The classes whose decode and encode functions have dropped a key of an object that this process has read."""
-_MAX_SHAPES = 4096
-_checked_shapes: set[int] = set()
-"""Hashes of a decode function with the keys that it got. Each costs one call of the encode function."""
 
 
 class Undecoded(NamedTuple):
@@ -142,27 +138,6 @@ def has_lookalike(value: Any) -> bool:
     )
 
 
-def note_lossy(registration: RegisteredClass, stored: dict[_Path, set[str]], value: Any) -> None:
-    """Note a class as `lossy` if its functions drop any of the `stored` keys, from which they have made this value."""
-    shape = hash((registration.decode, *((path, frozenset(keys)) for path, keys in stored.items())))
-    if registration.cls in lossy or shape in _checked_shapes:
-        return
-    if len(_checked_shapes) >= _MAX_SHAPES:
-        _checked_shapes.clear()
-    _checked_shapes.add(shape)
-    try:
-        written = type_registry.call_encode(registration, value)
-    except BadValue:  # the value can still be read, and a write of it raises this error
-        return
-    if _dropped_keys(registration, stored, written):
-        lossy.add(registration.cls)
-
-
-def _dropped_keys(registration: RegisteredClass, stored: dict[_Path, set[str]], written: Any) -> set[str]:
-    lost = {key for path, keys in keys_in(written).items() for key in stored.get(path, keys) - keys}
-    return lost - registration.removed
-
-
 def _names(*groups: Iterable[str], limit: int = 20) -> list[str]:
     return sorted({name[:100] for group in groups for name in group})[:limit]
 
@@ -213,7 +188,8 @@ class Rewrite:
 
         The keys are not put back, because only these functions know what they mean.
         """
-        if names := _names(_dropped_keys(registration, stored, written)):
+        lost = {key for path, keys in keys_in(written).items() for key in stored.get(path, keys) - keys}
+        if names := _names(lost - registration.removed):
             self.dropped = _refusal(registration.cls, names, "which its decode and encode functions drop")
 
     def refuse_conversions(self, value: Any) -> None:

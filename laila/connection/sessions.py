@@ -9,7 +9,7 @@ import os
 import threading
 import time
 from collections.abc import Callable
-from functools import cache, partial
+from functools import partial
 from typing import Any, TypeVar
 
 from laila.connection.failover import Failover
@@ -23,12 +23,12 @@ from laila.peering.policy import Policy
 from laila.peering.transport.link import Link
 from laila.peering.verbs.call_future import CallFuture, left_to_parent
 from laila.peering.verbs.pool_operations import perform
+from laila.peering.verbs.replaced_fields import ReplacedEntries
 from laila.peering.verbs.versioned_calls import VersionedFuture
 from laila.peering.verbs.versioned_operations import VersionedOperation
 from laila.peering.wire.messages import WRITES, Opcode, pack_call
 from laila.pools.backend import is_transient, may_have_run
 from laila.pools.base import Pool
-from laila.pools.store_binding import give_id
 from laila.replication.addresses import NodesAddress
 from laila.replication.client import Client
 from laila.replication.pool import ReplicatedPool
@@ -47,13 +47,15 @@ class _OwnPolicy(Policy):
     def __init__(self, timeout: float) -> None:
         super().__init__(name=f"laila-client-{os.getpid()}", limits=client_limits(request_timeout=timeout))
         self._outage = Outage(timeout)
-        self.before_write: Callable[[], None] = lambda: None
 
     def _register(self) -> None:
         """Stay out of `laila.local_policies`, and never become active."""
 
     def _perform(self, op: Opcode, pool: Pool, nickname: str, arguments: Any) -> Any:  # type: ignore[override]
         return self._repeat(partial(perform, op, pool, nickname, arguments), writes=op in WRITES)
+
+    def _read(self, read: Callable[[], None]) -> None:
+        self._repeat(read, writes=False)
 
     def _prepare(self, operation: VersionedOperation) -> None:
         operation.reading = lambda read: (self._repeat(read, writes=False), None)
@@ -64,8 +66,6 @@ class _OwnPolicy(Policy):
         pauses = retry_pauses()
         while True:
             try:
-                if writes:
-                    self.before_write()
                 result = call()
             except LailaError as error:
                 is_repeatable = is_transient(error) and not (
@@ -85,8 +85,6 @@ class Session:
     def __init__(self, pool: Pool | None, timeout: float) -> None:
         self._pool = pool
         self._policy = _OwnPolicy(timeout)
-        if pool is not None:
-            self._policy.before_write = cache(partial(give_id, pool))
 
     def call(self, future: CallFuture, arguments: Any) -> None:
         self._policy._call(future, self._pool, arguments)
@@ -177,7 +175,19 @@ class NodesSession(Session):
             self.nodes.create_table()
         op, pool, arguments, buffers, ids = request
         envelope = pack_call(op, pool, arguments)
-        return lambda link: link.submit(envelope, buffers, future, self._timeout, ids)
+
+        def send(link: Link) -> None:
+            link.submit(envelope, buffers, future, self._timeout, ids)
+
+        if not future.at_risk:
+            return send
+        replaced = ReplacedEntries(future.at_risk, self.call_versioned)
+
+        def compare_and_send(link: Link) -> None:
+            replaced.require_known_fields()  # without waiting: a write is held until the reads of its keys have ended
+            send(link)
+
+        return compare_and_send
 
     def _replicated_pool(self) -> Pool | None:
         """Return the pool on the replicas, if calls may go there and a leader is known."""

@@ -8,8 +8,8 @@ import time
 from contextlib import suppress
 
 from laila.errors import LailaError
+from laila.pools.backends.server import ServerBackend
 from laila.pools.base import Pool
-from laila.pools.store_binding import give_id
 from laila.system.clock import CachedGauge
 from laila.system.files.bounded_calls import BoundedCalls, NoResponse
 
@@ -27,7 +27,9 @@ class ServerMonitor:
     """Probes one pool from now until `close`. Thread-safe."""
 
     def __init__(self, pool: Pool) -> None:
+        assert isinstance(pool.backend.whole, ServerBackend)
         self._pool = pool
+        self._backend = pool.backend.whole
         self._server = f"the {pool.kind} server ({pool.backend.where})"
         self._problem: str | None = f"{self._server} has not answered yet"
         self._probing_since: float | None = None
@@ -67,10 +69,9 @@ class ServerMonitor:
             self._probing_since = time.monotonic()
             try:
                 self._pool.probe()
-                if (
-                    not has_id and self._pool.count()
-                ):  # an empty pool has nothing to lose, and stays untouched
-                    give_id(self._pool)
+                # Data of 0.1.0 may lack an id. An empty pool has nothing to lose, and stays untouched.
+                if not has_id and self._pool.count():
+                    self._backend.give_id()
                     has_id = True
             except (LailaError, OSError) as error:
                 self._problem = str(error)

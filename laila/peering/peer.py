@@ -9,6 +9,7 @@ import traceback
 from abc import abstractmethod
 from collections.abc import Callable, ItemsView, Iterator, Mapping, Sequence, ValuesView
 from dataclasses import asdict, dataclass
+from functools import partial
 from typing import Any, NoReturn, Protocol
 
 from laila.codec import Buffer, Encoded
@@ -28,6 +29,7 @@ from laila.peering.transport.link import Link
 from laila.peering.transport.multiplexer import LinkState
 from laila.peering.verbs.call_future import CallFuture, LinkFuture
 from laila.peering.verbs.memory_api import FORKED, MemoryApi
+from laila.peering.verbs.replaced_fields import ReplacedEntries
 from laila.peering.verbs.versioned_calls import VersionedFuture
 from laila.peering.verbs.versioned_operations import SERVICE
 from laila.peering.wire.messages import (
@@ -172,6 +174,8 @@ class RemoteMemory(MemoryApi):
     ) -> None:
         if future.persist:
             future.keep = self.communication.keep
+        if future.at_risk:
+            self._require_known_fields(future, pool)
         if len(future.ids) == 1:
             link, route = self._route()
             future.driver = link
@@ -184,7 +188,13 @@ class RemoteMemory(MemoryApi):
     def _call_versioned(self, future: VersionedFuture, pool: str | None) -> None:
         if self.communication.forked:
             raise Closed(FORKED)
+        if future.at_risk:
+            self._require_known_fields(future, pool)
         self.enqueue(future, *versioned_request_of(future, pool))
+
+    def _require_known_fields(self, write: CallFuture, pool: str | None) -> None:
+        """Compare in the caller's thread, so that none of its later calls overtakes the write."""
+        ReplacedEntries(write.at_risk, partial(self._call_versioned, pool=pool)).require_known_fields()
 
     def enqueue(
         self,

@@ -34,8 +34,7 @@ from laila import codec
 from laila.codec import Buffer, Encoded
 from laila.codec.decoder import BYTEARRAY_BUFFER, BYTES_BUFFER, TypeTag
 from laila.codec.msgpack_head import check_bytes, pack
-from laila.codec.type_registry import outdated
-from laila.codec.unknown_fields import Rewrite, lossy
+from laila.codec.unknown_fields import Rewrite
 from laila.errors import BadValue, Corrupt, EntryNotFound, Immutable, UnsupportedType
 from laila.pools.ids import (
     COPY,
@@ -204,7 +203,7 @@ class Entry(_Fields, Wrapper):
         nickname = header[1]
         if nickname is not None and (not isinstance(nickname, str) or not nickname):
             raise BadValue(f"a nickname must be a non-empty string, not {nickname!r}")
-        if (outdated or lossy) and rewrite is None:
+        if rewrite is None and type(data) not in _SCALARS:
             rewrite = Rewrite(None)
         try:
             encoded = codec.encode([*header, data], rewrite)

@@ -94,6 +94,18 @@ class PoolTable(DirectTable):
                 raise
         return self.stored_info()
 
+    def create_id(self) -> None:
+        """Give the table an id if it has none, even on a server without conditional writes."""
+        try:
+            if self.info().id:
+                return
+        except StorageError as error:
+            if error.reason != "ENOTSUP":
+                raise
+        # Processes that begin together may replace each other's id here, so none of them reads it back now.
+        if not self.stored_info().id:
+            self.put(IDENTITY, ANY_VERSION, os.urandom(16), FORMAT)
+
     def stored_info(self) -> TableInfo:
         (row,) = self.get([IDENTITY])
         if row is not None and row.summary != FORMAT:

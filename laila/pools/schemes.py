@@ -27,14 +27,13 @@ def server_kind(address: str) -> str | None:
 
 
 def open_server_pool(kind: str, address: str, application: str = "", beside: Pool | None = None) -> Pool:
-    """Open a pool of one of the `SERVER_KINDS`, or an application in it, which stays with the store that it finds.
+    """Open a pool of one of the `SERVER_KINDS`, or an application in it.
 
     With `beside`, an open pool of the same address, it stays with the store of that one. Raises BadConfig, and the
     errors of the pool.
     """
     from laila import pools  # it imports only the backend that is used
     from laila.pools.backends.server import ServerBackend
-    from laila.pools.store_binding import StoreBinding
 
     pool: pools.RedisPool | pools.PostgresPool | pools.S3Pool
     if kind == "redis":
@@ -44,7 +43,7 @@ def open_server_pool(kind: str, address: str, application: str = "", beside: Poo
     else:
         pool = pools.S3Pool(address)
     if beside is None:
-        pool.backend.binding = StoreBinding(pool.backend.where, application)
+        pool.backend.binding.application = application
     else:
         assert isinstance(beside.backend.whole, ServerBackend)
         pool.backend.binding = beside.backend.whole.binding

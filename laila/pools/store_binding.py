@@ -1,9 +1,12 @@
-"""Keeps a node or an application with the store that it has used in a server.
+"""Keeps a process with the store that it has used in a server.
 
 A database may come back empty, and its name may come to lead to another one. Its client library would just reconnect,
 and the next ticket sold would be number 1 again. So the id of the pool's table is read again before a request: on each
 new connection to PostgreSQL, after a failure, and whenever the last reading is older than `MAX_AGE`. With another id,
 requests fail as during an outage, until that store records a restore (coordination/succession.py).
+
+A pool gets its id before its first record. The id belongs to the store, not to its content: the pool neither lists nor
+counts it, and keeps it when it is emptied.
 """
 
 from __future__ import annotations
@@ -16,8 +19,6 @@ from collections.abc import Callable, Sequence
 from laila.codec import Encoded
 from laila.coordination.succession import other_store, restore_keys
 from laila.errors import StorageError
-from laila.pools.backend import before_change
-from laila.pools.base import Pool
 from laila.pools.pool_table import IDENTITY, record_key, table_id
 from laila.system.clock import SYSTEM
 
@@ -25,17 +26,8 @@ log = logging.getLogger("laila.connection")
 
 MAX_AGE = 1.0
 """Seconds. A busy client pays one more request in this time."""
+ID_KEY = record_key(IDENTITY)
 Read = Callable[[Sequence[str]], list[Encoded | None]]
-
-
-def give_id(pool: Pool) -> None:
-    """Give a new pool the id by which it is told from a blank one later. Raises the errors of the pool."""
-    try:
-        with before_change():
-            pool.table.info()
-    except StorageError as error:
-        if error.reason != "ENOTSUP":  # an id takes a conditional write, which plain entries do without
-            raise
 
 
 class _Checking(threading.local):
@@ -44,16 +36,17 @@ class _Checking(threading.local):
 
 
 class StoreBinding:
-    """The store that one process uses at an address, for an `application` or with "" as a whole. Thread-safe.
+    """The store that one process uses at an address. Thread-safe.
 
     Attributes:
         id: That of the store's table, or "" until it is known.
+        application: The only part that the process uses, or "" for the whole store.
     """
 
-    def __init__(self, where: str, application: str = "") -> None:
+    def __init__(self, where: Callable[[], str]) -> None:
         self.id = ""
+        self.application = ""
         self._where = where
-        self._application = application
         self._checked_at = -math.inf
         self._checking = _Checking()
 
@@ -78,13 +71,13 @@ class StoreBinding:
         """Raise StorageError unless `read` reads the records of this store, or of its successor."""
         began = SYSTEM.now()
         own = self.id
-        found = table_id(*read([record_key(IDENTITY)]))
+        found = table_id(*read([ID_KEY]))
         if own and found != own:
-            keys = restore_keys(own, found, self._application)
+            keys = restore_keys(own, found, self.application)
             if not any(read(list(map(record_key, keys)))):
                 self.doubt()
-                raise StorageError(other_store(self._where), reason="ESTALE", executed="no")
-            log.info("%s has a new store, restored from a backup; going on with that one", self._where)
+                raise StorageError(other_store(self._where()), reason="ESTALE", executed="no")
+            log.info("%s has a new store, restored from a backup; going on with that one", self._where())
             self.id = found
         self.note(found)
         self._checked_at = began

@@ -8,6 +8,7 @@ import enum
 import operator
 import subprocess
 import sys
+import threading
 import weakref
 from collections import Counter, deque, namedtuple
 from collections.abc import Callable, Iterator
@@ -20,10 +21,12 @@ import pytest
 
 import laila
 from laila import codec
-from laila.codec import decode, encode, type_registry, unknown_fields
+from laila.codec import decode, encode, type_registry
 from laila.errors import BadValue, UnknownPool, UnsupportedType
 from laila.macros.defaults import DefaultPolicy
 from laila.maif import create_maif
+from laila.pools import FilesystemPool
+from laila.pools.backends.sqlite import SqliteBackend
 from tests.support.memories import memory_at
 from tests.support.sameness import essence, forged
 
@@ -45,7 +48,6 @@ def deploy(monkeypatch: pytest.MonkeyPatch) -> Iterator[Release]:
 
     yield register
     type_registry.outdated.clear()
-    unknown_fields.lossy.clear()
 
 
 @pytest.fixture
@@ -277,7 +279,7 @@ def test_no_write_of_a_copy_erases_fields(release: Release, deploy: Release, pol
     release("a")
     (job,) = policy.remember("job").data["jobs"]
     with pytest.raises(UnsupportedType, match=r"\['c'\] of a Job.*laila.update"):
-        WRITES[write](policy, {"jobs": [copied(job, a=2)]})
+        WRITES[write](policy, {"jobs": [copied(job, a=2)]}).wait()
     deploy(new)
     assert policy.remember("job").data == {"jobs": [new(a=1, c=7)]}
 
@@ -297,6 +299,66 @@ def test_fields_are_guarded_wherever_the_pool_is(release: Release, way: str, tmp
         assert api.remember(["job", "other"]).data == [old(a=1), old(a=4)]
         failed = api.memorize(laila.constant(old(a=5), nickname="job"), pool="absent")
         assert isinstance(failed.exception, BadValue if way == "connection" else UnknownPool)
+
+
+@pytest.mark.parametrize("write", WRITES)
+def test_a_program_that_has_read_nothing_erases_no_fields(release, deploy, policy, write):
+    new = release("a", c=0)
+    store(policy, {"jobs": [new(a=1, c=7)]}, laila.constant)
+    old = release("a")
+    with pytest.raises(UnsupportedType, match=r"\['c'\] of a Job.*laila.update"):
+        WRITES[write](policy, {"jobs": [old(a=2)]}).wait()
+    deploy(new)
+    assert policy.remember("job").data == {"jobs": [new(a=1, c=7)]}
+
+
+@pytest.mark.parametrize("release", ["dataclass"], indirect=True)
+@pytest.mark.parametrize("way", ["memory", "sqlite", "peer", "connection", "replicas"])
+@pytest.mark.parametrize("is_conditional", [False, True])
+def test_a_first_write_is_compared_in_the_order_of_the_calls(release, deploy, way, is_conditional, tmp_path):
+    with memory_at(way, tmp_path) as api:
+        new = release("a", c=0)
+        stored = laila.constant(new(a=1, c=7), nickname="job")
+        api.memorize(stored).wait()
+        version = api.remember("job", versioned=True).result.version
+        old = release("a")
+        entries = [laila.constant(old(a=number), nickname="job") for number in (2, 3)]
+        refused = api.memorize(entries[0], **({"if_version": version} if is_conditional else {}))
+        api.forget("job")
+        allowed = api.memorize(entries[1])
+        assert api.remember("job").data == old(a=3)
+        assert isinstance(refused.exception, UnsupportedType)
+        assert allowed.exception is None
+
+
+@pytest.mark.parametrize("release", ["dataclass"], indirect=True)
+@pytest.mark.parametrize("way", ["sqlite", "connection"])
+def test_the_comparison_does_not_keep_the_caller_waiting(release, way, tmp_path, monkeypatch):
+    may_read = threading.Event()
+    read = SqliteBackend.read
+    with memory_at(way, tmp_path) as api:
+        store(api, 0, laila.constant)
+        monkeypatch.setattr(SqliteBackend, "read", lambda *arguments: may_read.wait(60) and read(*arguments))
+        job = release("a")(a=1)
+        write = api.memorize(laila.constant(job, nickname="job"))
+        assert not write.done
+        may_read.set()
+        assert api.remember("job").data == job
+
+
+@pytest.mark.parametrize("release", ["dataclass"], indirect=True)
+def test_a_damaged_entry_hides_the_fields_of_no_other(release, tmp_path):
+    with FilesystemPool(tmp_path / "pool") as pool, laila.Policy() as policy:
+        pool[laila.resolve_global_id("damaged")] = 1
+        (file,) = (tmp_path / "pool").rglob("*.rec")
+        file.write_bytes(b"nonsense")
+        pool[laila.resolve_global_id("job")] = release("a", c=0)(a=1, c=7)
+        old = release("a")
+        damaged, job = (laila.constant(old(a=2), nickname=name) for name in ("damaged", "job"))
+        with pytest.raises(UnsupportedType, match="would lose"):
+            policy.memorize([damaged, job], pool=pool).wait()
+        policy.memorize(damaged, pool=pool).wait()
+        assert pool[damaged.global_id] == old(a=2)
 
 
 @pytest.mark.filterwarnings("ignore:this program has read")
@@ -336,7 +398,7 @@ def test_a_plain_write_refuses_functions_that_drop_a_key(deploy: Release, policy
     store(policy, Job(1), laila.constant)
     deploy(Job, encode=lambda job: {"a": int(job)}, decode=lambda stored: Job(stored["a"]))
     with pytest.raises(UnsupportedType, match=r"removed=\['c'\]"):
-        store(policy, Job(policy.remember("job").data + 1), laila.constant)
+        store(policy, Job(2), laila.constant)
     assert policy.remember("job").data == 1
 
 
@@ -352,7 +414,7 @@ def test_a_copy_warns_and_cannot_replace_a_version(release: Release, deploy: Rel
         entry = laila.constant(job, nickname="job")
     assert warned[0].filename == __file__
     with pytest.raises(UnsupportedType, match=r"\['c'\] of a Job.*evolve"):
-        policy.memorize(entry, if_version=seen.version)
+        policy.memorize(entry, if_version=seen.version).wait()
     policy.memorize(seen.evolve(job), if_version=seen.version).wait()
     deploy(new)
     assert policy.remember("job").data == new(a=2, c=7)

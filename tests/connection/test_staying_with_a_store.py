@@ -11,8 +11,10 @@ import laila
 from laila import constant
 from laila.connection.opening import open_pool
 from laila.errors import LailaError, StorageError
-from tests.coordination.storages import POSTGRES, SEAWEEDFS, opened_storage
-from tests.locks.servers import DurablePostgresServer, started
+from laila.pools import PostgresPool, RedisPool, S3Pool
+from laila.pools.store_binding import ID_KEY
+from tests.coordination.storages import POSTGRES, REDIS, S3, SEAWEEDFS, opened_storage
+from tests.locks.servers import DurablePostgresServer, RedisServer, started
 from tests.node.replicated_nodes import address_of, lose_disk, run, start
 from tests.support.waiting import wait_until
 
@@ -46,6 +48,13 @@ def connect(nodes, node, application="shop", timeout=3):
 def replace_disk(node):
     lose_disk(node)
     node.start().ready()
+
+
+def erase(pool):
+    """Leave the pool as a new server has it, and let this object go on using it."""
+    pool.backend.is_bound = False
+    pool.backend.clear()
+    pool.backend.remove([ID_KEY])
 
 
 def refusal_of(call):
@@ -154,14 +163,62 @@ def test_an_emptied_server_gets_no_write_until_the_restore(nodes, kind, tmp_path
         assert sell(connection) == 1
         run(nodes, "backup", "create", backup, "--store", address)
         with open_pool(address) as pool:
-            pool.backend.binding = None
-            pool.backend.clear()
+            erase(pool)
             refusal_of(lambda: sell(connection))
             refusal_of(lambda: connection.memorize(constant(1)).wait())
             refusal_of(lambda: connection.lock("report", timeout=1).acquire())
             assert pool.count() == 0
         run(nodes, "backup", "restore", backup, "--store", address)
         assert sell(connection) == 2
+
+
+@pytest.fixture(params=[POSTGRES, REDIS, S3])
+def pool(request, tmp_path, monkeypatch):
+    """A pool object, as a program creates it."""
+    monkeypatch.setattr("laila.pools.store_binding.MAX_AGE", 0.0)
+    with opened_storage(request.param, tmp_path) as storage:
+        if isinstance(storage, str):
+            storage = {"postgres": PostgresPool, "s3": S3Pool}[request.param](storage)
+        with storage:
+            yield storage
+
+
+@pytest.mark.parametrize("has_newcomer", [False, True])
+def test_a_pool_object_stays_with_its_store(pool, has_newcomer):
+    with laila.Policy() as policy, pool.opener() as other:
+        policy.memorize(constant(1, nickname="ticket"), pool=pool).wait()
+        changes = policy.watch(prefix="ticket", pool=pool, timeout=60)
+        assert next(changes).data == 1
+        erase(other)
+        if has_newcomer:
+            with pool.opener() as newcomer:
+                newcomer["other"] = 7
+        for call in (lambda: pool.__setitem__("ticket", 2), lambda: "ticket" in pool, lambda: next(changes)):
+            with pytest.raises(StorageError, match=CAUSE):
+                call()
+        assert other.keys() == (["other"] if has_newcomer else [])
+
+
+def test_the_id_of_a_store_is_not_its_content(pool):
+    pool["ticket"] = 1
+    assert pool.keys(include_index=True) == ["ticket"]
+    assert pool.count() == 1
+    with pool.opener() as other:
+        other.empty()
+    assert (pool.count(), pool.nbytes(), pool.keys(include_index=True)) == (0, 0, [])
+    pool["ticket"] = 2
+    assert pool["ticket"] == 2
+
+
+def test_a_redis_that_may_lose_its_data_is_used_after_the_loss(monkeypatch):
+    monkeypatch.setattr("laila.pools.store_binding.MAX_AGE", 0.0)
+    with closing(started(RedisServer)) as server, RedisPool(f"{server.url}?unchecked=persistence") as cache:
+        with RedisPool(server.url) as other:
+            other["page"] = 1
+            assert cache["page"] == 1
+            erase(other)
+        cache["page"] = 2
+        assert cache["page"] == 2
 
 
 @pytest.mark.xdist_group("postgres")

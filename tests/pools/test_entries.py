@@ -61,6 +61,9 @@ def test_random_ids_are_uuids_of_version_4() -> None:
 
 def test_a_nested_value_of_few_items_is_packed_without_the_encoder(monkeypatch: pytest.MonkeyPatch) -> None:
     value = {"tags": ["a", b"b"], "more": [{"deep": [2**70, None, "x" * 100_000]}]}
+    monkeypatch.setattr(
+        codec.type_registry, "outdated", {}
+    )  # other tests have read objects with unknown fields
     monkeypatch.delattr(codec, "Encoder")
     record = laila.constant(value).record
     monkeypatch.undo()

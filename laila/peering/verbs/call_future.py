@@ -133,11 +133,12 @@ class CallFuture(LinkFuture):
     """The future of one call."""
 
     _unlisted = (
-        "abandon answered answered_in_batch entries failed ids keep named op persist plural progressed progressed_at "
-        "long_poll read service stored"
+        "abandon answered answered_in_batch at_risk entries failed ids keep named op persist plural progressed "
+        "progressed_at long_poll read service stored"
     )
     __slots__ = (
         "_retained",
+        "at_risk",
         "entries",
         "ids",
         "keep",
@@ -158,6 +159,8 @@ class CallFuture(LinkFuture):
         """The caller's names for the entries: nicknames; for memorize, the ids without the versions."""
         self.entries: list[Entry] | None = None
         """The remembered entries, which own the answer's memory; empty if they will be asked for."""
+        self.at_risk: Sequence[Entry] = ()
+        """The entries of a write that must first be compared with those that they replace; see replaced_fields.py."""
         self.plural = plural
         self.persist = persist
         self.keep: Callable[[CallFuture, list[Encoded]], None] | None = None

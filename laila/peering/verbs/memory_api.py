@@ -12,13 +12,11 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
-from itertools import chain, compress
+from itertools import compress
 from typing import TYPE_CHECKING, Any, TypedDict, Unpack
 
 from laila.codec import Encoded
-from laila.codec.type_registry import outdated
-from laila.codec.unknown_fields import lossy
-from laila.errors import BadValue, Corrupt, DeadlineExceeded, EntryNotFound, LailaError, UnsupportedType
+from laila.errors import BadValue, DeadlineExceeded, LailaError, UnsupportedType
 from laila.peering.futures import Future, collect
 from laila.peering.verbs.call_future import CallFuture, CopyFuture, ListingFuture
 from laila.peering.verbs.pool_operations import copies
@@ -44,7 +42,7 @@ from laila.peering.wire.messages import (
     REMEMBER,
     Opcode,
 )
-from laila.pools.backend import check_key, may_have_run
+from laila.pools.backend import check_key
 from laila.pools.entries import Entry, Kind
 from laila.pools.ids import (
     BLUEPRINT,
@@ -136,19 +134,15 @@ class MemoryApi(HtmlRepr, ABC):
             LimitExceeded, PeerLost or DeadlineExceeded. With a condition, it raises ConditionFailed if nothing was
             stored because of it, and OutcomeUnknown if the answer was lost. Only a replicated pool takes a condition on
             a manifest or on several entries, which it stores in one transaction. It raises Immutable for a version of
-            a variable that does not continue the stored history.
-
-        Raises:
-            UnsupportedType: An entry would erase stored fields that this program's class lacks.
+            a variable that does not continue the stored history, and UnsupportedType if an entry would erase stored
+            fields that this program's class lacks.
         """
         if if_absent or if_version is not NOT_GIVEN:
             given, plural = _entries(args, entries)
             request = _conditional_write(given, plural, if_absent, if_version)
             place = self._resolve_target(pool, policy, pool_nickname, others)
             replacing = [entry for entry in given if request.conditions[entry.global_id] is not None]
-            if (failed := place[0]._compare_fields(replacing, place[1])) is not None:
-                return failed
-            future = self._start_versioned(request, None, place)
+            future = self._start_versioned(request, None, place, _at_risk(replacing))
             future.named = list(request.conditions)
             future.plural = plural
             future.count = len(request.conditions)
@@ -170,8 +164,6 @@ class MemoryApi(HtmlRepr, ABC):
             future = CallFuture(MEMORIZE, [entry.global_id], False)  # the most frequent case
             return node._start(future, store, (future.ids, [entry.record]))
         given, plural = _entries(args, entries)
-        if (failed := node._compare_fields(given, store)) is not None:
-            return failed
         ids = []
         records = []
         for entry in given:
@@ -179,6 +171,7 @@ class MemoryApi(HtmlRepr, ABC):
                 ids.append(key)
                 records.append(record)
         future = CallFuture(MEMORIZE, ids, plural)
+        future.at_risk = _at_risk(given)
         if len(ids) != len(given):
             future.named = [entry.global_id for entry in given]
             future.count = len(given)
@@ -506,30 +499,6 @@ class MemoryApi(HtmlRepr, ABC):
             self._watching(key, nickname, prefix, after, timeout, resync, values, target), after
         )
 
-    def _compare_fields(self, given: list[Entry], pool: Any) -> CallFuture | None:
-        """Raise UnsupportedType if these entries would erase stored fields that this program does not know.
-
-        Only a program that has met such fields has entries at risk. It waits here for those that they replace, because
-        a node decodes nothing. If a read fails, this returns a future with its error, in place of the write's.
-        """
-        if not outdated and not lossy:
-            return None
-        for entry in chain.from_iterable(one._at_risk() for one in given):
-            read = self._send(pool, None, VersionedRequest(READ, entry.global_id))
-            try:
-                stored = read.result
-            except (EntryNotFound, Corrupt):
-                continue
-            except LailaError as error:
-                if may_have_run(error):  # that was only the read
-                    error.executed = "no"  # type: ignore[attr-defined]  # such an error has it
-                future = CallFuture(MEMORIZE, [entry.global_id], False)
-                collect(future)
-                future.reject(error)
-                return future
-            entry._require_fields_of(stored.record)
-        return None
-
     def _updating(
         self,
         key: str | Entry,
@@ -596,9 +565,11 @@ class MemoryApi(HtmlRepr, ABC):
         )
 
     @staticmethod
-    def _start_versioned(request: VersionedRequest, nickname: str | None, place: Location) -> CallFuture:
+    def _start_versioned(
+        request: VersionedRequest, nickname: str | None, place: Location, at_risk: Sequence[Entry] = ()
+    ) -> CallFuture:
         node, pool = place
-        future = node._send(pool, nickname, request)
+        future = node._send(pool, nickname, request, at_risk=at_risk)
         collect(future)
         return future
 
@@ -608,11 +579,13 @@ class MemoryApi(HtmlRepr, ABC):
         nickname: str | None,
         request: VersionedRequest,
         kind: type[VersionedFuture] = VersionedFuture,
+        at_risk: Sequence[Entry] = (),
     ) -> VersionedFuture:
         """Start a call that no `guarantee` block waits for, since a conflict within `update` is not a failure."""
         if pool is not None and (type(pool) is not str or not pool):
             self._check_pool(pool)
         future = kind(request, nickname)
+        future.at_risk = at_risk
         try:
             self._call_versioned(future, pool)
         except LailaError as error:
@@ -739,6 +712,10 @@ def _entries(args: tuple[Any, ...], entries: Any) -> tuple[list[Entry], bool]:
         if not isinstance(entry, Entry):
             raise _not_an_entry(entry, args[0] if args else entries, given)
     return given, plural
+
+
+def _at_risk(given: Iterable[Entry]) -> list[Entry]:
+    return [part for entry in given for part in entry._at_risk()]
 
 
 def _conditional_write(

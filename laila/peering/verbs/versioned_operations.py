@@ -32,6 +32,7 @@ from laila.peering.wire.messages import (
     split_records,
 )
 from laila.pools.backend import Transactional
+from laila.pools.entries import Entry
 from laila.pools.ids import resolve_global_id, resolve_ids, split_reference
 from laila.pools.operations import forget_if, outcome_unknown, require_found, store_if
 from laila.system.buffers import MemoryReservation
@@ -254,6 +255,8 @@ class VersionedOperation(RepeatedRead):
         self._nickname = nickname
         self.reading = reading
         self.writing: Callable[[Callable[[], VersionedAnswer]], VersionedAnswer] = operator.call
+        self.at_risk: Sequence[Entry] = ()
+        """The entries of a write of this process that must be compared with those that they replace."""
         self._keys = list(dict.fromkeys((request.key, resolve_global_id(request.key))))
         self._follows = request.do == NEXT and pool.transactional and pool.upstream is None
         self._after = request.version
@@ -267,6 +270,8 @@ class VersionedOperation(RepeatedRead):
 
     def _run(self) -> None:
         try:
+            if self.at_risk:
+                self.reading(partial(self._pool.require_known_fields, self.at_risk))
             if self._request.writes:
                 self.end(self.writing(partial(_write, self._pool, self._nickname, self._request)))
             elif self._request.do == READ:

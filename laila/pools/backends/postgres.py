@@ -49,6 +49,7 @@ from laila.pools.backends.name_index import indexed_name, name_range
 from laila.pools.backends.server import ServerBackend, ServerOptions, system_reason
 from laila.pools.base import Pool, PoolCapabilities
 from laila.pools.record_format import pack, packed_size, unpack
+from laila.pools.store_binding import ID_KEY
 from laila.system import buffers, forks
 from laila.system.clock import SYSTEM
 from laila.system.concurrency import wait_until
@@ -162,6 +163,7 @@ class PostgresBackend(ServerBackend, BatchRemoving, Searchable, Tagged, TagListi
 
     def write(self, records: Mapping[str, Encoded], *, replace: bool = True) -> None:
         batch = encode_records(self, records)
+        self.give_id(records)
         rows = sorted((_Row.of(key, record) for key, record in batch.items()), key=lambda row: row.id)
         if len(rows) == 1 and len(rows[0].content) <= CHUNK:
             insert = sql.INSERT_OR_REPLACE_UNCHUNKED if replace else sql.INSERT_OR_KEEP
@@ -178,6 +180,7 @@ class PostgresBackend(ServerBackend, BatchRemoving, Searchable, Tagged, TagListi
 
     def write_tagged(self, key: str, tag: str | None, record: Encoded) -> str | None:
         (encoded,) = encode_keys(self, [key])
+        self.give_id([key])
         row = _Row.of(encoded, record)
         digest, size = _parse_tag(tag or "")
         change, expected = (sql.INSERT_OR_KEEP, []) if tag is None else (sql.UPDATE_IF, [digest])
@@ -224,8 +227,8 @@ class PostgresBackend(ServerBackend, BatchRemoving, Searchable, Tagged, TagListi
         return self._change_rows("delete", change, sorted(rows))  # one order of locks prevents deadlocks
 
     def clear(self) -> None:
-        drop = "DELETE FROM laila_records WHERE pool = $1"
-        self._change("delete", lambda session: session.execute(drop, self.name), [sql.EVERY_ENTRY])
+        drop = "DELETE FROM laila_records WHERE pool = $1 AND id <> $2"
+        self._change("delete", lambda session: session.execute(drop, self.name, _ID_ROW), [sql.EVERY_ENTRY])
 
     def keys(self) -> list[str]:
         return self._keys("")
@@ -249,13 +252,15 @@ class PostgresBackend(ServerBackend, BatchRemoving, Searchable, Tagged, TagListi
             count, size = self._query("list", totals, self.name, *values)[0]
             buffers.foresee(2 * (size + count * buffers.NAME_OVERHEAD))  # libpq has a copy of the result
         rows = self._confirmed_query("list", None, f"SELECT key {source}", *values)
-        return decode_keys(self, (key for (key,) in rows))
+        return [key for key in decode_keys(self, (key for (key,) in rows)) if key != ID_KEY]
 
     def measure(self, *, sizes: bool) -> Usage:
         if not self._prepare(create=False):
             return Usage(0)
-        totals = "SELECT count(*), coalesce(sum(size), 0)::bigint FROM laila_records WHERE pool = $1"
-        return Usage(*map(int, self._query("count", totals, self.name)[0]))
+        totals = (
+            "SELECT count(*), coalesce(sum(size), 0)::bigint FROM laila_records WHERE pool = $1 AND id <> $2"
+        )
+        return Usage(*map(int, self._query("count", totals, self.name, _ID_ROW)[0]))
 
     def probe(self) -> None:
         self._prepare()
@@ -537,7 +542,7 @@ class PostgresBackend(ServerBackend, BatchRemoving, Searchable, Tagged, TagListi
 
     def _prepare_session(self, session: PostgresSession) -> None:
         _configure(self.timeout, session)
-        if self.binding is not None and self.binding.id:
+        if self.binding.id:
             self.binding.check(partial(self._read_small, session))
 
     def _read_small(self, session: PostgresSession, keys: Sequence[str]) -> list[Encoded | None]:
@@ -651,6 +656,9 @@ def _parse_tag(tag: str) -> tuple[bytes, int]:
 
 def _id(key: bytes) -> bytes:
     return hashlib.sha256(key).digest()
+
+
+_ID_ROW = _id(ID_KEY.encode())
 
 
 class _Row(NamedTuple):

@@ -38,6 +38,7 @@ from laila.pools.backend import (
 from laila.pools.backends.server import ServerBackend, ServerOptions, system_reason
 from laila.pools.base import Pool, PoolCapabilities
 from laila.pools.record_format import PREFIX_BYTES, pack, unpack
+from laila.pools.store_binding import ID_KEY
 from laila.system import buffers
 from laila.system.display.store_argument import StoreArgument
 from laila.system.servers.redis_client import Command, RedisClient, RedisReply
@@ -68,6 +69,11 @@ return 1
 _REMOVE_IF = """
 if redis.call('HGET', KEYS[1], ARGV[1]) ~= ARGV[2] then return 0 end
 return redis.call('HDEL', KEYS[1], ARGV[1])
+"""
+_CLEAR = """
+local id = redis.call('HGET', KEYS[1], ARGV[1])
+redis.call('UNLINK', KEYS[1])
+if id then redis.call('HSET', KEYS[1], ARGV[1], id) end
 """
 _PROBE = """
 redis.call('HSET', KEYS[1], ARGV[1], '')
@@ -151,6 +157,7 @@ class RedisBackend(ServerBackend, Searchable):
     def __init__(self, options: ServerOptions) -> None:
         self._client = RedisClient(options.url, options.timeout)
         super().__init__(options, self._client.server)
+        self.is_bound = self._client.checks_persistence  # whoever accepts the loss of data goes on without it
         self._hash = f"laila/pool/{self.name}"
         self._eviction_checked = False
         """Whether the last reply showed a server that does not evict the hash."""
@@ -160,6 +167,7 @@ class RedisBackend(ServerBackend, Searchable):
 
     def write(self, records: Mapping[str, Encoded], *, replace: bool = True) -> None:
         batch = encode_records(self, records)
+        self.give_id(records)
         for done, part in enumerate(_parts({key: _packed(key, record) for key, record in batch.items()})):
             commands: list[Command]
             if replace:
@@ -173,6 +181,7 @@ class RedisBackend(ServerBackend, Searchable):
         (encoded,) = encode_keys(self, [key])
         expected = b"" if before is None else _packed(encoded, before)
         if after is not None:
+            self.give_id([key])
             swap = ("EVAL", _SWAP, 1, self._hash, encoded, expected, _packed(encoded, after))
             return bool(self._change("swap", swap, keys=[encoded])[0])
         if before is None:
@@ -189,7 +198,7 @@ class RedisBackend(ServerBackend, Searchable):
         return removed
 
     def clear(self) -> None:
-        self._execute("delete", ("UNLINK", self._hash), repeatable=False)
+        self._execute("delete", ("EVAL", _CLEAR, 1, self._hash, ID_KEY), repeatable=False)
 
     def keys(self) -> list[str]:
         if buffers.counting():
@@ -207,7 +216,7 @@ class RedisBackend(ServerBackend, Searchable):
         return int(size + count * buffers.NAME_OVERHEAD)
 
     def _all_keys(self) -> list[str]:
-        return decode_keys(self, self._summary("list", "HKEYS"))
+        return decode_keys(self, _without_id(self._summary("list", "HKEYS")))
 
     def _scanned_keys(self) -> Iterator[str]:
         cursor = b"0"
@@ -215,14 +224,17 @@ class RedisBackend(ServerBackend, Searchable):
             reply = self._execute("list", ("EVAL", _SCAN_KEYS, 1, self._hash, cursor))
             self._refuse_eviction("list", reply)
             cursor, keys = reply.results[0]
-            yield from decode_keys(self, keys)
+            yield from decode_keys(self, _without_id(keys))
             if cursor == b"0":
                 return
 
     def measure(self, *, sizes: bool) -> Usage:
         if not sizes:
-            return Usage(int(self._summary("count", "HLEN")))
-        keys = self._summary("count", "HKEYS")
+            reply = self._execute("count", ("HEXISTS", self._hash, ID_KEY), ("HLEN", self._hash))
+            self._refuse_eviction("count", reply)
+            has_id, fields = reply.results
+            return Usage(fields - has_id)
+        keys = _without_id(self._summary("count", "HKEYS"))
         return Usage(len(keys), sum(self._each("count", "HSTRLEN", keys)))
 
     def probe(self) -> None:
@@ -405,6 +417,11 @@ def _evicts_hash(reply: RedisReply) -> bool:
     The `volatile-*` policies evict only keys with an expiry time, and the pool's hash has none.
     """
     return bool(reply.eviction) and not reply.eviction.startswith("volatile-")
+
+
+def _without_id(keys: list[bytes]) -> list[bytes]:
+    hidden = ID_KEY.encode()
+    return [key for key in keys if key != hidden]
 
 
 def _groups(keys: list[bytes]) -> Iterator[list[bytes]]:

@@ -72,6 +72,7 @@ from laila.pools.record_format import (
     pack,
     unpack,
 )
+from laila.pools.store_binding import ID_KEY
 from laila.system import buffers, forks
 from laila.system.concurrency import in_parallel
 from laila.system.display.store_argument import StoreArgument
@@ -261,6 +262,7 @@ class S3Backend(ServerBackend, BatchRemoving, DatedListing, Searchable, Tagged, 
 
     def write(self, records: Mapping[str, Encoded], *, replace: bool = True) -> None:
         batch = encode_records(self, records)
+        self.give_id(records)
 
         def put(item: tuple[bytes, Encoded]) -> None:
             if replace:
@@ -274,6 +276,7 @@ class S3Backend(ServerBackend, BatchRemoving, DatedListing, Searchable, Tagged, 
         (encoded,) = encode_keys(self, [key])
         if after is None:
             return before is not None and self._remove_if(encoded, before)
+        self.give_id([key])
         return self._replace_if(encoded, before, after)
 
     def require_exact_swap(self, after: Encoded) -> None:
@@ -326,6 +329,7 @@ class S3Backend(ServerBackend, BatchRemoving, DatedListing, Searchable, Tagged, 
         pieces = pack(encoded, record)
         supported = self._conditions(pieces)
         self._require(supported.creates and supported.exact, pieces)
+        self.give_id([key])
         name = self._name(encoded)
         if tag is None:
             return self._create(name, pieces, None)
@@ -529,7 +533,9 @@ class S3Backend(ServerBackend, BatchRemoving, DatedListing, Searchable, Tagged, 
         with self._translate_errors("list"):
             client = self._client()
             objects = listing(client, self.bucket, self._prefix + start)
-            entries = (listed for listed in objects if listed["Key"].endswith((RECORD_SUFFIX, HASHED_SUFFIX)))
+            hidden = self._name(ID_KEY.encode())
+            records = (listed for listed in objects if listed["Key"].endswith((RECORD_SUFFIX, HASHED_SUFFIX)))
+            entries = (listed for listed in records if listed["Key"] != hidden)
             for listed in self._listings.confirmed(client, entries):
                 if tombstones or listed["Size"] != len(_TOMBSTONE):
                     yield listed

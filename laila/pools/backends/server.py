@@ -7,15 +7,17 @@ from __future__ import annotations
 
 import errno
 from abc import abstractmethod
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
 from laila.errors import BadConfig, StorageError
-from laila.pools.backend import MAYBE_CHANGED, Backend, Peek, Served, Shared, encode_keys
+from laila.pools.backend import MAYBE_CHANGED, Backend, Peek, Served, Shared, before_change, encode_keys
 from laila.pools.base import NAME
+from laila.pools.changes import Changes
+from laila.pools.pool_table import PoolTable
 from laila.pools.record_format import peek_many
-from laila.pools.store_binding import StoreBinding
+from laila.pools.store_binding import ID_KEY, StoreBinding
 from laila.system.servers.server_address import LOGIN_ADVICE, ServerAddress, split, with_options
 from laila.system.servers.server_clock import ServerClock
 
@@ -67,17 +69,26 @@ class ServerBackend(Backend, Served, Shared):
         self.timeout = options.timeout
         self.server = server
         self.clock = ServerClock.of(self._server_time, resolution)
-        self.binding: StoreBinding | None = None
-        """If set, all requests are refused while the server has another store than this process has used."""
+        self.binding = StoreBinding(lambda: self.where)
+        self.is_bound = True
+        """Whether all requests are refused while the server has another store than this process has used."""
+        self._has_id = False
 
     def note_table(self, table_id: str) -> None:
-        if self.binding is not None:
-            self.binding.note(table_id)
+        self.binding.note(table_id)
 
     def _require_own_store(self) -> None:
         """Call this before each request. Raises StorageError."""
-        if self.binding is not None:
+        if self.is_bound:
             self.binding.check_if_due(self.read)
+
+    def give_id(self, keys: Collection[str] = ()) -> None:
+        """Give a new pool the id by which it is told from a blank one later. Call this before storing these keys."""
+        if self.binding.id or self._has_id or ID_KEY in keys or not self.is_bound:
+            return
+        with before_change():
+            PoolTable(self, Changes(self), self.where).create_id()
+        self._has_id = True
 
     def peek(self, keys: Sequence[str]) -> list[Peek | None]:
         return peek_many(self._beginnings, encode_keys(self, keys))
@@ -101,8 +112,7 @@ class ServerBackend(Backend, Served, Shared):
         unknown: bool = False,
     ) -> StorageError:
         """Return the error to raise for a failed request. `unknown` means that the server may have executed it."""
-        if self.binding is not None:
-            self.binding.doubt()
+        self.binding.doubt()
         if unknown:
             advice += f"; {MAYBE_CHANGED}"
         problem = self.server.describe_error(error)

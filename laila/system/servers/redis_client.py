@@ -61,7 +61,7 @@ class RedisClient:
         if unchecked not in (None, "persistence", "all"):
             raise BadConfig("the option unchecked of a Redis address must be persistence or all")
         self._checks_info = unchecked != "all"
-        self._checks_persistence = unchecked is None
+        self.checks_persistence = unchecked is None
         self._was_durable = False
         """Whether the server had the `_DURABLE` settings when it was last asked."""
         self._url = url
@@ -97,7 +97,7 @@ class RedisClient:
         the settings have changed since the previous one.
         """
         timeout = timeout or self._timeout
-        if not durable or not self._checks_persistence:
+        if not durable or not self.checks_persistence:
             return self._request(commands, repeatable, timeout)
         if not self._was_durable:
             self._check_beforehand(timeout)

@@ -18,6 +18,7 @@ from laila.errors import LockUnavailable, StorageError
 from laila.locks import connect
 from laila.locks.postgres_lock import MAX_WAITERS
 from laila.pools import PostgresPool
+from laila.pools.store_binding import ID_KEY
 from laila.system.servers import postgres_session
 from laila.system.servers.postgres_session import MAX_CONNECTIONS, PostgresSession
 from tests.locks.servers import (
@@ -200,7 +201,7 @@ def test_no_answer_rests_on_an_unconfirmed_commit(server, admin, pool) -> None:
         assert fails(pool.backend.clear)  # `empty` would first list the locks, and fail there
         assert fails(lambda: pool.get("other"))
     pool.probe()
-    assert admin.execute("SELECT FROM laila_records").rowcount == 0
+    assert admin.execute("SELECT key FROM laila_records").fetchall() == [(ID_KEY.encode(),)]
 
 
 def test_a_user_who_may_only_read_gets_no_unconfirmed_value(server, admin) -> None:

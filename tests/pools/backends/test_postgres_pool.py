@@ -55,7 +55,7 @@ class TestPostgresPool(ServedPoolConformance):
     def damage(self, pool: Any) -> None:
         with closing(psycopg.connect(self.server.url, autocommit=True)) as connection:
             connection.execute(
-                "UPDATE laila_records SET content = set_byte(content, 500, 7) WHERE pool = %s",
+                "UPDATE laila_records SET content = set_byte(content, 500, 7) WHERE pool = %s AND size > 500",
                 [pool.name],
             )
 

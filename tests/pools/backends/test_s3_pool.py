@@ -12,6 +12,7 @@ from laila.pools import S3Pool
 from laila.pools.backends import s3 as s3_module
 from laila.pools.backends import s3_client
 from laila.pools.backends.s3_listing import listing
+from laila.pools.store_binding import ID_KEY
 from tests.locks.servers import PASSWORD
 from tests.pools.pool_conformance import content, record
 from tests.pools.proxies import MovingAddress
@@ -226,6 +227,7 @@ def test_the_probe_writes_only_when_writes_are_in_doubt(server: S3Server) -> Non
         raise TimeoutError
 
     with S3Pool(server.at(pool="probed")) as pool:
+        pool.backend.give_id()
         pool.probe()
         events = pool.backend._client(once=True).meta.events
         events.register("before-send.s3.PutObject", time_out)
@@ -247,7 +249,7 @@ def test_a_probe_leaves_nothing_and_removes_what_old_ones_left(
         backend._client().put_object(Bucket=BUCKET, Key=backend._probe_name(), Body=b"left")
         assert pool.swap("k", None, record())
         left = listing(backend._client(), BUCKET, backend._prefix)
-        assert [listed["Key"] for listed in left] == [backend._name(b"k")]
+        assert [listed["Key"] for listed in left] == [backend._name(b"k"), backend._name(ID_KEY.encode())]
 
 
 def test_a_listing_without_versioning_costs_one_more_request(server: S3Server) -> None:

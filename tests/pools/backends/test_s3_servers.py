@@ -287,6 +287,7 @@ def test_a_creation_outlasts_the_removal_of_a_tombstone() -> None:
 
 def test_a_put_is_sent_again_only_if_it_was_refused() -> None:
     with small_server(lost=1, throttled=[429]) as url, S3Pool(url) as pool:
+        pool.backend.is_bound = False  # the first put would be that of the pool's id
         with pytest.raises(errors.StorageError, match="may have been made") as caught:
             pool["k"] = 1
         assert (caught.value.executed, pool["k"]) == ("maybe", 1)
