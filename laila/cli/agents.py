@@ -17,7 +17,14 @@ from laila.artifacts import TrustSet
 from laila.cli.command import command, option, trust_options
 from laila.cli.identity import optional_secret
 from laila.cli.output import print_result, trust_set, when
-from laila.cli.storages import NODES_OPTIONS, connected_storage, named_store, require_store, store_option
+from laila.cli.storages import (
+    NODES_OPTIONS,
+    connected_storage,
+    locks_of,
+    named_store,
+    require_store,
+    store_option,
+)
 from laila.errors import BadConfig, DeadlineExceeded, NotFound
 from laila.system import units
 from laila.system.display.formatting import plain, span, table
@@ -94,7 +101,9 @@ def _remove(arguments: argparse.Namespace) -> None:
     removed = {}
     with (
         connected_storage(arguments, named_store(arguments)) as storage,
-        DistributedAgent("laila-agents", storage, locks=arguments.locks, **_keys(arguments)) as agent,
+        DistributedAgent(
+            "laila-agents", storage, locks=locks_of(arguments, storage), **_keys(arguments)
+        ) as agent,
     ):
         for status in ("finished", "failed"):
             if status in arguments.remove:

@@ -40,6 +40,7 @@ from laila.cli.storages import (
     REPLICAS,
     STORAGE_HELP,
     connected_storage,
+    locks_of,
     named_store,
     named_stores,
     names_pool,
@@ -226,7 +227,7 @@ def _open_directory_or_pool(
     trust, secret = credentials(arguments, [], restoring=restoring)
     with open_storage(named_store(arguments), create=restoring) as storage:
         if (path := directory_of(storage, arguments.locks)) is not None:
-            with VolumeSite(path, trust, secret, arguments.locks, create=restoring) as site:
+            with VolumeSite(path, trust, secret, locks_of(arguments, storage), create=restoring) as site:
                 yield site, trust
         else:
             assert isinstance(storage, Pool)
@@ -541,7 +542,7 @@ def restored(arguments: argparse.Namespace) -> None:
             with connected_storage(arguments, place) as storage:
                 if volume is None:
                     require_store(storage, secret)
-                with SharedArtifactStore(storage, locks=arguments.locks, secret=secret) as store:
+                with SharedArtifactStore(storage, locks=locks_of(arguments, storage), secret=secret) as store:
                     store.restored()
         except LailaError as error:
             errors.append(error)

@@ -18,7 +18,7 @@ from typing import Any
 from laila.cli.command import UsageError, command, option
 from laila.cli.identity import IDENTITY_OPTION, command_policy
 from laila.cli.output import print_result
-from laila.cli.storages import STORE_ENV
+from laila.cli.storages import LOCKS_ENV, STORE_ENV
 from laila.connection.opening import is_store_address
 from laila.errors import BadConfig, BadName, BadValue, LailaError, LockLost, LockTimeout
 from laila.locks import Lock, LockService, connect
@@ -26,12 +26,13 @@ from laila.locks.addresses import lock_directory
 from laila.locks.exclusive_run.guard import NOT_EXECUTABLE, NOT_FOUND
 from laila.locks.exclusive_run.wrapper import Wrapper, end_like
 from laila.system.display.formatting import plain
+from laila.system.files.container_storage import is_hidden_from_copies
+from laila.system.files.mounts import mount_of
 from laila.system.files.paths import local_path
 
 LOCK_HELD = 75
 """EX_TEMPFAIL of sysexits.h: try again later."""
 LOCK_LOST = 76
-_LOCKS_ENV = "LAILA_LOCKS"
 
 
 def _command_after_options(parser: argparse.ArgumentParser) -> None:
@@ -60,7 +61,7 @@ def _command_after_options(parser: argparse.ArgumentParser) -> None:
     option("--store ADDRESS", f"the address of `laila.connect`: nodes, PostgreSQL or S3 (or {STORE_ENV})"),
     option(
         "--locks ADDRESS",
-        f"another lock service: a directory, redis://, etcd:// or kubernetes:// (or {_LOCKS_ENV})",
+        f"another lock service: a directory, redis://, etcd:// or kubernetes:// (or {LOCKS_ENV})",
     ),
     option("--secret-file FILE", "file that contains a credential for the nodes (or LAILA_SECRET_FILE)"),
     IDENTITY_OPTION,
@@ -141,18 +142,18 @@ def _address(arguments: argparse.Namespace) -> str:
     if arguments.store is not None:
         return _checked_store(arguments.store)
     store = os.environ.get(STORE_ENV, "").strip()
-    locks = os.environ.get(_LOCKS_ENV)
+    locks = os.environ.get(LOCKS_ENV)
     if not locks:
         return _checked_store(store)
     if is_store_address(store) and store != locks:
         raise UsageError(
-            f"{STORE_ENV} and {_LOCKS_ENV} name different locks, and a copy that has only one of them would run "
-            f'beside this one; unset one, or choose with --locks "${_LOCKS_ENV}" or --store "${STORE_ENV}"'
+            f"{STORE_ENV} and {LOCKS_ENV} name different locks, and a copy that has only one of them would run "
+            f'beside this one; unset one, or choose with --locks "${LOCKS_ENV}" or --store "${STORE_ENV}"'
         )
-    directory = lock_directory(_checked_locks(locks, _LOCKS_ENV))
+    directory = lock_directory(_checked_locks(locks, LOCKS_ENV))
     if directory is not None and not Path(directory).is_absolute():
         raise UsageError(
-            f"{_LOCKS_ENV} is a relative path, so each working directory would have its own locks; write it in full"
+            f"{LOCKS_ENV} is a relative path, so each working directory would have its own locks; write it in full"
         )
     return locks
 
@@ -168,7 +169,7 @@ def _checked_store(address: str) -> str:
     if not is_store_address(address):
         raise UsageError(
             f"set --store or {STORE_ENV} to the address of nodes, PostgreSQL or S3, such as "
-            f"laila://laila:7400/cluster; or name a directory or another service with --locks or {_LOCKS_ENV}"
+            f"laila://laila:7400/cluster; or name a directory or another service with --locks or {LOCKS_ENV}"
         )
     return address
 
@@ -181,6 +182,11 @@ def _connect(arguments: argparse.Namespace) -> Iterator[LockService]:
         raise BadConfig(f"there is no directory {directory}; name the one that the holders use")
     if arguments.ttl is not None and directory is not None:
         raise UsageError("a lock in a directory is released as soon as its holder dies; leave out --ttl")
+    if not arguments.show and directory is not None and is_hidden_from_copies(mount_of(directory)):
+        raise BadConfig(
+            f"{directory} is in this container's own file system, so every copy would get the lock; mount a volume "
+            "there that all copies share, or use a lock service"
+        )
     options: dict[str, Any] = {} if arguments.ttl is None else {"ttl": arguments.ttl}
     with contextlib.ExitStack() as stack:
         if address.startswith("laila://"):

@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from laila.system.scratch import Scratch
 
 STORE_ENV = "LAILA_STORE"
+LOCKS_ENV = "LAILA_LOCKS"
 REPLICAS = "replicas:"
 """Says that directories are replicas, as in `--store replicas:/data/a`. Several directories are always replicas."""
 STORAGE_HELP = (
@@ -61,6 +62,22 @@ def named_store(arguments: argparse.Namespace) -> str:
     if others:
         raise BadConfig("this command works on one storage; pass --store only once")
     return store
+
+
+def locks_of(arguments: argparse.Namespace, storage: Storage) -> str | None:
+    """Return `--locks`. Raises BadConfig if only the variable names a service, and this storage could use one.
+
+    A directory does not record its lock service, and the variable may be meant for `laila lock` alone.
+    """
+    from laila.connection.opening import directory_of
+
+    locks: str | None = arguments.locks
+    if locks is None and os.environ.get(LOCKS_ENV) and directory_of(storage) is not None:
+        raise BadConfig(
+            f'{LOCKS_ENV} is set; pass --locks "${LOCKS_ENV}" if the programs of {storage} use that lock service, '
+            f"and otherwise run this with `env -u {LOCKS_ENV}`"
+        )
+    return locks
 
 
 def names_pool(text: str) -> bool:

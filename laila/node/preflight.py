@@ -18,11 +18,11 @@ from laila.node.pools import PoolConfig, open_pool
 from laila.node.secrets import NodeSecrets
 from laila.peering.transport.tcp import bind
 from laila.pools.schemes import SERVER_KINDS
+from laila.system.files.container_storage import is_erased_by_restart
 from laila.system.files.mounts import mount_of
 from laila.system.files.volume_verdict import VolumeGuard
 from laila.system.identity import KEY_FILE, Identity
 
-_SCRATCH = ("/tmp", "/dev/shm")  # noqa: S108  they are compared, not used
 _ADVICE = {
     errno.EACCES: "grant this user permission, or choose another path",
     errno.EROFS: "choose a path on a writable file system",
@@ -107,11 +107,10 @@ def _require_lasting(pool: PoolConfig) -> None:
     """Raise BadConfig if a restart of this node erases the pool, as it does the scratch space of its container."""
     assert pool.path is not None
     mount = mount_of(pool.path)
-    is_scratch = mount.is_in_memory and mount.point in _SCRATCH
-    is_started_by_engine = os.getppid() == 0  # its parent is outside the container
-    if is_scratch and is_started_by_engine:
+    if is_erased_by_restart(mount):
         raise BadConfig(
-            f"{mount.point} is erased when this container restarts; use a volume, or add the pool {pool.name}=memory"
+            f"{pool.path.parent} ({mount.fstype}) is erased when this container or machine restarts; put it on a "
+            f"volume, or add the pool {pool.name}=memory"
         )
 
 

@@ -32,6 +32,23 @@ def test_a_variable_that_cannot_be_used_is_refused(variables, line, cause, monke
     assert cause in capsys.readouterr().err
 
 
+@pytest.mark.parametrize("line", ["agents --remove failed", "backup create {0}/copy", "backup restored"])
+def test_the_lock_service_of_a_directory_is_not_guessed(line, tmp_path, monkeypatch, capsys):
+    locks = str(tmp_path / "locks")
+    (tmp_path / "secret").write_text(laila.new_secret())
+    (tmp_path / "secret").chmod(0o600)
+    with laila.DistributedAgent(
+        "worker", tmp_path / "store", locks=locks, secret=tmp_path / "secret"
+    ) as agent:
+        agent.register()
+    monkeypatch.setenv("LAILA_SECRET_FILE", str(tmp_path / "secret"))
+    monkeypatch.setenv("LAILA_LOCKS", locks)
+    arguments = [*line.format(tmp_path).split(), "--store", str(tmp_path / "store")]
+    assert main(arguments) == 2
+    assert 'pass --locks "$LAILA_LOCKS"' in capsys.readouterr().err
+    assert main([*arguments, "--locks", locks]) == 0
+
+
 @pytest.fixture(scope="module")
 def node(nodes):
     return nodes.node("n1").start().ready()

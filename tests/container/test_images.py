@@ -81,7 +81,7 @@ def node(engine: Any, tmp_path: Path, **options: Any) -> Iterator[Any]:
         NODE,
         healthcheck={"interval": 10**9},  # nanoseconds
         detach=True,
-        read_only=True,
+        read_only=options.pop("read_only", True),
         cap_drop=["ALL"],
         security_opt=["no-new-privileges"],
         network_mode="none",
@@ -151,7 +151,10 @@ def test_nothing_is_compiled_at_a_start(engine: Any, image: str, request: pytest
 def test_a_node_of_any_user_needs_no_shell_and_stops_cleanly(engine: Any, tmp_path: Path) -> None:
     no_shell = {os.devnull: {"bind": "/bin/sh", "mode": "ro"}}
     tmpfs = TMPFS | {"/var/lib/laila": "mode=1777"}
-    with node(engine, tmp_path, user="4242:0", volumes=no_shell, tmpfs=tmpfs) as container:
+    in_memory = {"LAILA_POOLS": "alpha=memory"}
+    with node(
+        engine, tmp_path, user="4242:0", volumes=no_shell, tmpfs=tmpfs, environment=in_memory
+    ) as container:
         wait_until_healthy(container)
         assert container.exec_run(["sh", "-c", "true"]).exit_code in (126, 127), "there was a shell"
         container.stop(timeout=60)
@@ -196,6 +199,43 @@ def test_a_volume_that_may_not_be_written_is_one_sentence(engine: Any, tmp_path:
         log = container.logs().decode().strip()
         assert "/var/lib/laila" in log
         assert len(log.splitlines()) == 1, log
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"tmpfs": {"/var/lib/laila": "mode=1777"}},
+        {"tmpfs": {"/var/lib/laila": "mode=1777"}, "init": True},
+        {"environment": {"LAILA_STATE_DIR": "/dev/shm/state"}},  # noqa: S108  inside the container
+        {"read_only": False, "environment": {"KUBERNETES_SERVICE_HOST": "127.0.0.1"}},
+    ],
+)
+def test_the_default_pool_is_not_kept_where_a_restart_erases_it(engine, tmp_path, options):
+    with node(engine, tmp_path, **options) as container:
+        assert container.wait(timeout=60)["StatusCode"] == 2
+        assert "is erased when this container or machine restarts" in container.logs().decode()
+
+
+def test_the_default_pool_in_the_layer_of_a_container_survives_its_restart(engine, tmp_path):
+    with node(engine, tmp_path, read_only=False) as container:
+        wait_until_healthy(container)
+        assert container.exec_run("laila memorize 41 --nickname kept").exit_code == 0
+        container.restart(timeout=0)
+        wait_until_healthy(container)
+        assert container.exec_run("laila remember --nickname kept").output.split() == [b"41"]
+
+
+@pytest.mark.parametrize("init", [False, True])
+def test_a_lock_that_no_other_container_sees_is_refused(engine, tmp_path, init):
+    command = "lock job --locks /mnt/shared/locks -- true"
+    with node(engine, tmp_path, read_only=False, init=init, command=command) as container:
+        assert container.wait(timeout=60)["StatusCode"] == 2
+        assert "every copy would get the lock" in container.logs().decode()
+    (tmp_path / "shared").mkdir()
+    (tmp_path / "shared").chmod(0o777)
+    volume = {str(tmp_path / "shared"): {"bind": "/mnt/shared"}}
+    with node(engine, tmp_path, init=init, command=command, volumes=volume) as container:
+        assert container.wait(timeout=60)["StatusCode"] == 0, container.logs()
 
 
 @pytest.mark.thorough

@@ -6,7 +6,7 @@ import re
 import shlex
 import subprocess
 import sys
-from contextlib import closing
+from contextlib import closing, nullcontext
 from dataclasses import replace
 
 import pytest
@@ -77,11 +77,21 @@ def test_the_check_refuses_an_unchecked_volume(tmp_path, monkeypatch, check, fla
         check(**flags)
 
 
-def test_the_default_pool_is_not_kept_in_the_scratch_space_of_a_container(monkeypatch, check):
-    scratch = replace(mount_of("/"), fstype="tmpfs", point="/dev/shm")  # noqa: S108  nothing is written there
+@pytest.mark.parametrize(
+    ("source", "root", "parent", "is_refused"),
+    [
+        ("tmpfs", "/", 0, True),
+        ("shm", "/", 1, True),
+        ("tmpfs", "/", 77, False),  # a test or a CI job restarts the node, and not its container
+        ("tmpfs", "/of/the/host", 0, False),
+        ("laila-lab", "/", 0, False),
+    ],
+)
+def test_the_default_pool_is_not_kept_in_a_new_tmpfs(monkeypatch, check, source, root, parent, is_refused):
+    scratch = replace(mount_of("/"), fstype="tmpfs", source=source, root=root)
     monkeypatch.setattr(preflight, "mount_of", lambda path: scratch)
-    monkeypatch.setattr(os, "getppid", lambda: 0)
-    with pytest.raises(BadConfig, match="is erased when this container restarts"):
+    monkeypatch.setattr(os, "getppid", lambda: parent)
+    with pytest.raises(BadConfig, match="is erased when") if is_refused else nullcontext():
         check()
     check(pools="alpha=memory")
 

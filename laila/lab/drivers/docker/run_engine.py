@@ -46,7 +46,7 @@ _REMOVE_OPTIONS = {"container": {"force": True, "v": True}, "network": {}, "volu
 
 def tmpfs_options(size_mib: int, uid: int) -> dict[str, str]:
     """Return the options of an in-memory volume of limited size that belongs to this user."""
-    return {"type": "tmpfs", "device": "tmpfs", "o": f"size={size_mib}m,uid={uid},gid=0,mode=0770"}
+    return {"type": "tmpfs", "device": "laila-lab", "o": f"size={size_mib}m,uid={uid},gid=0,mode=0770"}
 
 
 log = logging.getLogger("laila.lab")
