@@ -27,6 +27,7 @@ from tests.support.waiting import wait_until
 
 IMAGE = "laila-base:3.13"
 DIAL = "import socket, sys; socket.create_connection((sys.argv[1], int(sys.argv[2])), 20).close()"
+LISTEN = "import socket, time; s = socket.create_server(('', 80)); print(flush=True); time.sleep(600)"
 HOST = "host.docker.internal"
 BASE = {"image": IMAGE, "init": True, "extra_hosts": [f"{HOST}:host-gateway"]}
 IDLE = {**BASE, "command": ["sleep", "infinity"]}
@@ -73,21 +74,18 @@ def is_refused(driver, node, host, port):
 def rules_of(run_id):
     saved = [subprocess.check_output([f"{program}-save"], text=True) for program in ("iptables", "ip6tables")]
     prefix = compose_file.bridge_prefix(f"laila-{run_id}")
-    return [line for line in "".join(saved).splitlines() if f"laila-copy-{prefix}" in line]
+    return [line for line in "".join(saved).splitlines() if f"laila-copy-{prefix}" in line or f"{prefix}+" in line]
 
 
 @contextmanager
-def distant_server():
-    """A container on a network to which the engine routes packets from anywhere. Yields that and the address."""
-    options = {"com.docker.network.bridge.gateway_mode_ipv4": "routed"}
+def distant_server(mode="routed", program=LISTEN):
+    """A container on another network. Yields that and the address. The engine routes packets to a `routed` one."""
+    options = {"com.docker.network.bridge.gateway_mode_ipv4": mode}
     with closing(engine.connect()) as client:
         network = client.networks.create(f"laila-test-{uuid.uuid4().hex[:8]}", options=options)
         try:
-            listen = (
-                "import socket, time; s = socket.create_server(('', 80)); print(flush=True); time.sleep(600)"
-            )
             server = client.containers.run(
-                IMAGE, ["python3", "-c", listen], network=network.name, ports={80: None}, detach=True
+                IMAGE, ["python3", "-c", program], network=network.name, ports={80: None}, detach=True
             )
             try:
                 wait_until(server.logs, "the server to listen")
@@ -175,6 +173,18 @@ def test_neither_a_route_nor_an_external_network_leads_to_another_container(tmp_
         with running(project(tmp_path, {"web": IDLE}, 'unconfined = ["web"]', networks=networks)) as driver:
             driver.start("web")
             assert not is_refused(driver, "web", address, 80)
+
+
+@pytest.mark.container
+def test_containers_on_other_bridges_are_refused_at_once_and_listed(tmp_path):
+    need_engine(IMAGE)
+    with distant_server("nat") as (_, older), running(project(tmp_path, {"web": IDLE})) as driver:
+        driver.start("web")
+        with distant_server("nat") as (_, newer):
+            destinations = [(address, port) for address in (older, newer) for port in (80, 81)]
+            for address, port in destinations:
+                assert is_refused(driver, "web", address, port)
+        assert set(confinement.blocked(driver)) == {f"{address}:{port}" for address, port in destinations}
 
 
 @pytest.mark.container

@@ -6,6 +6,9 @@ may answer, and may connect to the run's other bridges and to what `reachable` n
 The rules are in two tables. In `filter` they reject, so that a client fails at once. But engines and firewalls insert
 their own rules at the top there, which may accept a packet first. So `security`, which comes next, drops the rest.
 
+Docker drops a packet for a container on another bridge before these rules would see it, so that the client would wait
+and nothing be listed. Two *shortcuts* lead past that. The copy is confined without them too.
+
 The kernel itself lists the refused destinations, as the entries of a `hashlimit` table.
 """
 
@@ -22,6 +25,7 @@ from laila.system.host_port import format_address
 
 _REFUSALS = {"filter": ("-p tcp -j REJECT --reject-with tcp-reset", "-j REJECT"), "security": ("-j DROP",)}
 _HOOKS = ("INPUT", "FORWARD")
+_PROGRAMS = ("iptables", "ip6tables")
 _PROTOCOLS = ("tcp", "udp")
 _THIS_MACHINE = "-m addrtype --dst-type LOCAL"
 _KEPT_MILLISECONDS = 2_000_000_000
@@ -45,6 +49,7 @@ def install_script(prefix: str, openings: Sequence[Opening]) -> str:
         "if [ -e /proc/net/if_inet6 ]; then\n"
         f"ip6tables-restore -w 5 --noflush <<'END'\n{_tables(prefix, openings, 6)}\nEND\n"
         "fi\n"
+        f"{_shortcuts(prefix, '-I')}"
     )
 
 
@@ -53,7 +58,8 @@ def removal_script(prefix: str) -> str:
     chain = _chain(prefix)
     unhook = "".join(f"-D {hook} -i {prefix}+ -j {chain}\\n" for hook in _HOOKS)
     return (
-        f"for program in iptables ip6tables; do for table in {' '.join(_REFUSALS)}; do\n"
+        f"{_shortcuts(prefix, '-D')}"
+        f"for program in {' '.join(_PROGRAMS)}; do for table in {' '.join(_REFUSALS)}; do\n"
         f"if $program -w 5 -t $table -S {chain} >/dev/null 2>&1; then\n"
         f'printf "*$table\\n{unhook}-F {chain}\\n-X {chain}\\nCOMMIT\\n" | $program-restore -w 5 --noflush\n'
         "fi; done; done\n"
@@ -78,6 +84,17 @@ def refused(listing: str) -> list[str]:
 
 def _chain(prefix: str) -> str:
     return f"laila-copy-{prefix}"
+
+
+def _shortcuts(prefix: str, action: str) -> str:
+    """Return the commands that insert or delete the shortcuts. A machine may lack the table or the chain of one."""
+    shortcuts = (
+        f"-t raw {action} PREROUTING -i {prefix}+ -j ACCEPT",  # this only ends the table, in which Docker 28 drops
+        f"{action} DOCKER-USER -i {prefix}+ -j {_chain(prefix)}",  # older ones put their rules first with each network
+    )
+    return "".join(
+        f"{program} -w 5 {shortcut} 2>/dev/null || true\n" for program in _PROGRAMS for shortcut in shortcuts
+    )
 
 
 def _tables(prefix: str, openings: Iterable[Opening], version: int) -> str:
