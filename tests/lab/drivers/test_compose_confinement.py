@@ -13,7 +13,7 @@ import pytest
 from laila.errors import BadConfig, LabError
 from laila.lab.drivers import confinement
 from laila.lab.drivers.compose import file as compose_file
-from laila.lab.drivers.compose.egress import rules, ways_out
+from laila.lab.drivers.compose.egress import name_servers, rules, ways_out
 from laila.lab.drivers.deployment import uses_real_storage
 from laila.lab.drivers.docker import engine
 from laila.lab.run import persistent_labs
@@ -28,6 +28,29 @@ from tests.support.waiting import wait_until
 IMAGE = "laila-base:3.13"
 DIAL = "import socket, sys; socket.create_connection((sys.argv[1], int(sys.argv[2])), 20).close()"
 LISTEN = "import socket, time; s = socket.create_server(('', 80)); print(flush=True); time.sleep(600)"
+NAME_SERVER = """
+import socket
+stream = socket.create_server(("", 53))
+server = socket.socket(type=socket.SOCK_DGRAM)
+server.bind(("", 53))
+print(flush=True)
+while True:
+    request, client = server.recvfrom(512)
+    question = request[12 : request.index(0, 12) + 5]
+    record = bytes.fromhex("c00c 0001 0001 00000000 0004 7f000063")
+    server.sendto(request[:2] + bytes.fromhex("8180 0001 0001 0000 0000") + question + record, client)
+"""
+"""Answers every request with 127.0.0.99."""
+ASK = """
+import socket, sys
+client = socket.socket(type=socket.SOCK_DGRAM)
+client.settimeout(20)
+client.connect((sys.argv[1], 53))
+client.send(bytes.fromhex(f"0001 {sys.argv[2]} 0001 0000 0000 0000") + b"\\4zone\\4test\\0\\0\\1\\0\\1")
+print(client.recv(512).endswith(bytes([127, 0, 0, 99])))
+"""
+QUERY = "0100"
+UPDATE = "2800"
 HOST = "host.docker.internal"
 BASE = {"image": IMAGE, "init": True, "extra_hosts": [f"{HOST}:host-gateway"]}
 IDLE = {**BASE, "command": ["sleep", "infinity"]}
@@ -74,7 +97,9 @@ def is_refused(driver, node, host, port):
 def rules_of(run_id):
     saved = [subprocess.check_output([f"{program}-save"], text=True) for program in ("iptables", "ip6tables")]
     prefix = compose_file.bridge_prefix(f"laila-{run_id}")
-    return [line for line in "".join(saved).splitlines() if f"laila-copy-{prefix}" in line or f"{prefix}+" in line]
+    return [
+        line for line in "".join(saved).splitlines() if f"laila-copy-{prefix}" in line or f"{prefix}+" in line
+    ]
 
 
 @contextmanager
@@ -84,8 +109,9 @@ def distant_server(mode="routed", program=LISTEN):
     with closing(engine.connect()) as client:
         network = client.networks.create(f"laila-test-{uuid.uuid4().hex[:8]}", options=options)
         try:
+            ports = dict.fromkeys(("80/tcp", "53/tcp", "53/udp"))
             server = client.containers.run(
-                IMAGE, ["python3", "-c", program], network=network.name, ports={80: None}, detach=True
+                IMAGE, ["python3", "-c", program], network=network.name, ports=ports, detach=True
             )
             try:
                 wait_until(server.logs, "the server to listen")
@@ -185,6 +211,53 @@ def test_containers_on_other_bridges_are_refused_at_once_and_listed(tmp_path):
             for address, port in destinations:
                 assert is_refused(driver, "web", address, port)
         assert set(confinement.blocked(driver)) == {f"{address}:{port}" for address, port in destinations}
+
+
+def ask(driver, server, kind):
+    """Send a request of DNS, and say what has become of it."""
+    output = driver.exec("web", ["python3", "-c", ASK, server, kind])
+    if b"ConnectionRefusedError" in output.stderr:
+        return "refused"
+    assert output.code == 0, output.stderr
+    return "answered" if b"True" in output.stdout else "declined"
+
+
+def with_resolver(monkeypatch, text):
+    """Let the engine's machine seem to have this resolv.conf, which then names a server of the test."""
+    needed = name_servers.needed
+    monkeypatch.setattr(name_servers, "needed", lambda client, _: needed(client, text))
+
+
+@pytest.mark.container
+def test_no_name_server_is_reached_directly(tmp_path, monkeypatch):
+    need_engine(IMAGE)
+    with distant_server(program=NAME_SERVER) as (_, address):
+        with_resolver(monkeypatch, f"nameserver {address}\n# Overrides: []")
+        with running(project(tmp_path, {"web": IDLE})) as driver:
+            driver.start("web")
+            if driver.engine.client.api.api_version < "1.48":
+                pytest.skip("this engine's resolver needs the way to the host's name servers")
+            assert driver.exec("web", ["getent", "ahostsv4", "web"]).code == 0
+            assert [ask(driver, address, kind) for kind in (QUERY, UPDATE)] == ["refused", "refused"]
+            assert is_refused(driver, "web", address, 53)
+            (network,) = driver.container("web").attrs["NetworkSettings"]["Networks"].values()
+            assert is_refused(driver, "web", network["Gateway"], 53)
+            assert set(confinement.blocked(driver)) == {f"{address}:53", f"{network['Gateway']}:53"}
+
+
+@pytest.mark.container
+def test_a_name_server_that_the_resolver_needs_gets_lookups_and_no_updates(tmp_path, monkeypatch):
+    need_engine(IMAGE)
+    with distant_server(program=NAME_SERVER) as (_, address):
+        with_resolver(monkeypatch, f"nameserver {address}\nnameserver fd00::53\n# Overrides: [nameservers]")
+        with running(project(tmp_path, {"web": {**IDLE, "dns": [address]}})) as driver:
+            driver.start("web")
+            assert ask(driver, "127.0.0.11", QUERY) == "answered"
+            assert ask(driver, "127.0.0.11", UPDATE) == "declined"
+            assert confinement.blocked(driver) == []
+            assert ask(driver, address, UPDATE) == "refused"
+            assert is_refused(driver, "web", address, 53)
+            assert confinement.blocked(driver) == [f"{address}:53"]
 
 
 @pytest.mark.container

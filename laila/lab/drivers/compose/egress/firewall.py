@@ -20,8 +20,8 @@ from typing import Any
 from laila.errors import BadConfig, LabError
 from laila.lab.drivers.base import Driver, record
 from laila.lab.drivers.compose import file as compose_file
-from laila.lab.drivers.compose.egress import rules
-from laila.lab.drivers.compose.egress.rules import Opening
+from laila.lab.drivers.compose.egress import name_servers, rules
+from laila.lab.drivers.compose.egress.rules import NameServer, Opening
 from laila.lab.drivers.compose.file import Table
 from laila.lab.drivers.compose.ports import fixed_ports
 from laila.lab.drivers.confinement import WAIVER, Confinement
@@ -36,7 +36,6 @@ _FACT = "firewall"
 _MARKER = "laila-lab-firewall"
 _HOST = "laila-lab-host"
 """The guard's name for the address that services know as `host-gateway`."""
-_DNS_PORT = 53
 _HOST_ENTRY = re.compile(r"([^=:]+)[=:]\[?(.*?)\]?")
 _RESOLVE = """
 import json, socket, sys
@@ -60,7 +59,7 @@ class Firewall(Confinement):
         self._engine = engine
         self._prefix = compose_file.bridge_prefix(project)
         self._guard = engine.name("firewall.guard")
-        self._openings: list[Opening] | None = None
+        self._openings: list[Opening | NameServer] | None = None
         """None if the project needs no rules."""
 
     def adapt(self, table: Table) -> None:
@@ -86,7 +85,7 @@ class Firewall(Confinement):
         marker = self._start_guard(sorted(set(hosts)))
         addresses = self._resolve(names)
         self._openings = [
-            *self._name_servers(),
+            *name_servers.needed(client, self._run("cat /etc/resolv.conf")),
             *_own_ports(table, addresses.pop(_HOST, ())),
             *_named(destinations, addresses),
         ]
@@ -161,12 +160,6 @@ class Firewall(Confinement):
                 f"reachable: the engine's machine finds no address for {unknown[0]}; correct the name"
             )
         return addresses
-
-    def _name_servers(self) -> Iterator[Opening]:
-        """Names still resolve. Older engines forward a lookup from the container's network, and podman answers it."""
-        yield Opening(None, _DNS_PORT)
-        for address in re.findall(r"(?m)^nameserver\s+([0-9a-fA-F.:]+)", self._run("cat /etc/resolv.conf")):
-            yield Opening(ipaddress.ip_network(address), _DNS_PORT)
 
 
 def _cannot_block(error: LabError) -> LabError:

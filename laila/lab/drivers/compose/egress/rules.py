@@ -28,6 +28,10 @@ _HOOKS = ("INPUT", "FORWARD")
 _PROGRAMS = ("iptables", "ip6tables")
 _PROTOCOLS = ("tcp", "udp")
 _THIS_MACHINE = "-m addrtype --dst-type LOCAL"
+_DNS_PORT = 53
+_IS_QUERY = '-m u32 --u32 "{}>>11&0xF=0"'
+_DNS_HEADER = {4: "0>>22&0x3C@8", 6: "48"}
+"""For each version of IP, where u32 finds the first word of a DNS message in UDP. That has the kind of the request."""
 _KEPT_MILLISECONDS = 2_000_000_000
 _ENTRY = re.compile(r"->(\S+):(\d+) ")
 
@@ -42,7 +46,14 @@ class Opening:
     protocols: Sequence[str] = _PROTOCOLS
 
 
-def install_script(prefix: str, openings: Sequence[Opening]) -> str:
+@dataclass(frozen=True, slots=True)
+class NameServer:
+    """A server that answers the copy's lookups, and gets no updates. Without a network, it is the bridge's own."""
+
+    network: Network | None
+
+
+def install_script(prefix: str, openings: Sequence[Opening | NameServer]) -> str:
     """Return the shell commands that confine the bridges whose names begin with the prefix."""
     return (
         f"iptables-restore -w 5 --noflush <<'END'\n{_tables(prefix, openings, 4)}\nEND\n"
@@ -97,7 +108,7 @@ def _shortcuts(prefix: str, action: str) -> str:
     )
 
 
-def _tables(prefix: str, openings: Iterable[Opening], version: int) -> str:
+def _tables(prefix: str, openings: Iterable[Opening | NameServer], version: int) -> str:
     chain = _chain(prefix)
     passing = [
         f"-o {prefix}+",
@@ -128,9 +139,12 @@ def _tables(prefix: str, openings: Iterable[Opening], version: int) -> str:
     return "\n".join(lines)
 
 
-def _matches(opening: Opening, version: int) -> Iterator[str]:
+def _matches(opening: Opening | NameServer, version: int) -> Iterator[str]:
     """The engine may have translated a published port by now, so the address that was dialed counts too."""
     if opening.network is not None and opening.network.version != version:
+        return
+    if isinstance(opening, NameServer):
+        yield from _lookups(opening, version)
         return
     for protocol in opening.protocols:
         port = f" --dport {opening.port}" if opening.port else ""
@@ -140,3 +154,12 @@ def _matches(opening: Opening, version: int) -> Iterator[str]:
             yield f"-p {protocol}{port} -d {opening.network}"
             dialed_port = f" --ctorigdstport {opening.port}" if opening.port else ""
             yield f"-p {protocol} -m conntrack --ctorigdst {opening.network}{dialed_port}"
+
+
+def _lookups(server: NameServer, version: int) -> Iterator[str]:
+    """TCP does not pass to a real server, because its first packet does not tell a lookup from an update."""
+    if server.network is None:
+        for protocol in _PROTOCOLS:
+            yield f"-p {protocol} --dport {_DNS_PORT} {_THIS_MACHINE} --limit-iface-in"
+    else:
+        yield f"-p udp --dport {_DNS_PORT} -d {server.network} {_IS_QUERY.format(_DNS_HEADER[version])}"
