@@ -327,6 +327,23 @@ volumes:
 
 
 @pytest.mark.container
+@pytest.mark.parametrize("service", ["upload", "publish"])
+def test_a_command_that_runs_a_service_with_a_way_out_is_told_the_cause(
+    campaign: Campaign, service: str
+) -> None:
+    tools = (
+        "  upload: {<<: *app, network_mode: host, profiles: [tools]}\n"
+        "  publish: {<<: *app, depends_on: [upload], profiles: [tools]}\n"
+    )
+    file = Path("compose.yaml")
+    file.write_text(file.read_text().replace("services:\n", f"services:\n{tools}"))
+    result = campaign(["docker", "compose", "run", "--rm", service, "true"])
+    assert result["code"] == 2
+    assert "upload has `network_mode: host`" in result["sentence"]
+    assert '`unconfined = ["upload"]`' in result["sentence"]
+
+
+@pytest.mark.container
 @pytest.mark.usefixtures("project")
 @pytest.mark.thorough
 def test_a_port_that_is_taken_is_named(capsys: pytest.CaptureFixture[str]) -> None:

@@ -187,13 +187,21 @@ class Shim:
 
     def _require_running(self, services: Sequence[str]) -> None:
         for name in services:
+            self._require_confined(name)
             if profiles := self._settings["services"].get(name, {}).get("profiles"):
                 raise Refused(
                     f"it needs the service {name}, which the lab has not started; set COMPOSE_PROFILES={profiles[0]}"
                 )
 
+    def _require_confined(self, name: str) -> None:
+        if reason := self._settings["left_out"].get(name):
+            raise Refused(
+                f"it needs the service {name}, which the lab cannot keep from reaching your real systems: {reason}"
+            )
+
     def _in_service(self, action: str, options: Options, words: Sequence[str]) -> list[str]:
         name = words[0]
+        self._require_confined(name)
         if (service := self._settings["services"].get(name)) is None:
             raise Refused(
                 f"the lab's project has no service {name}; it has {', '.join(self._settings['services'])}"

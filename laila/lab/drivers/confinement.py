@@ -64,10 +64,16 @@ def require_confinable(topology: Topology, ways_out: Mapping[str, str]) -> None:
     """Raise BadConfig unless the topology accepts each of these services or objects, with its way out."""
     refused = {name: way for name, way in ways_out.items() if name not in topology.unconfined}
     if refused and not topology.reaches_everything:
-        reasons = "; ".join(f"{name} {way}" for name, way in refused.items())
-        accepted = json.dumps([*topology.unconfined, *refused])
         raise BadConfig(
-            f"the lab cannot keep the copy from reaching your real systems, so it has started nothing: {reasons}. "
-            f"Change that, or if it can do no harm, write `unconfined = {accepted}` in a "
-            "topology file"
+            "the lab cannot keep the copy from reaching your real systems, so it has started nothing: "
+            f"{refusal(topology, refused)}"
         )
+
+
+def refusal(topology: Topology, ways_out: Mapping[str, str]) -> str:
+    """Name these services or objects with their ways out, and say what to do."""
+    reasons = "; ".join(f"{name} {way}" for name, way in ways_out.items())
+    accepted = json.dumps([*topology.unconfined, *ways_out])
+    return (
+        f"{reasons}. Change that, or if it can do no harm, write `unconfined = {accepted}` in a topology file"
+    )

@@ -26,6 +26,7 @@ def shim(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Shim:
         "debug": SERVICE | {"replica_of": "debug", "profiles": ["tools"]},
     }
     project = {"options": ["-p", "lab"], "file": "lab.json", "files": ["compose.yaml"], "services": services}
+    project["left_out"] = {"vpn": "vpn has `network_mode: host`"}
     return Shim(project | {"docker": "docker", "inside": "", "theirs": ["mine-db-1", "mine_data"]})
 
 
@@ -56,6 +57,8 @@ def test_compose_reaches_the_labs_project(shim: Shim, line: str, translated: str
         ("docker compose up", "add --exit-code-from"),
         ("docker compose exec debug sh", "COMPOSE_PROFILES=tools"),
         ("docker compose up -d app --scale app=3", "`deploy.replicas: 3`"),
+        ("docker compose run vpn", "vpn has `network_mode: host`"),
+        ("docker compose up -d vpn", "vpn has `network_mode: host`"),
         ("docker compose run web", "has no service web"),
     ],
 )

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import json
+import os
 import socket
 import subprocess
 import uuid
-from contextlib import closing, contextmanager
+from contextlib import chdir, closing, contextmanager
+from pathlib import Path
 
 import pytest
 
@@ -336,6 +338,66 @@ def test_after_a_reboot_the_engine_starts_no_service_and_gc_needs_no_record(tmp_
         with persistent_labs.attached(found) as collector:
             assert collector.remove() == []
         assert rules_of(run_id) == []
+
+
+CONNECT = ["python3", "-c", "import socket; socket.socket(socket.AF_UNIX).connect('/mnt/run/db')"]
+
+
+@contextmanager
+def unix_server(folder):
+    """A server at run/db in a folder."""
+    (folder / "run").mkdir()
+    with socket.socket(socket.AF_UNIX) as server, chdir(folder):  # the path of a socket must be short
+        server.bind("run/db")
+        server.listen()
+        yield
+
+
+@pytest.mark.container
+def test_a_socket_in_a_writable_folder_of_the_project_is_cut_off_and_listed(tmp_path):
+    need_engine(IMAGE)
+    with (
+        unix_server(tmp_path),
+        running(project(tmp_path, {"web": {**IDLE, "volumes": [".:/mnt"]}})) as driver,
+    ):
+        driver.start("web")
+        assert b"ConnectionRefusedError" in driver.exec("web", CONNECT).stderr
+        assert confinement.blocked(driver) == [f"the socket {tmp_path}/run/db"]
+
+
+@pytest.mark.container
+@pytest.mark.parametrize(("mount", "real_storage"), [(".:/mnt:ro", "0"), (".:/mnt", "1")])
+def test_a_socket_in_a_real_folder_of_the_project_is_a_way_out(tmp_path, monkeypatch, mount, real_storage):
+    need_engine(IMAGE)
+    monkeypatch.setenv("LAILA_LAB_USE_REAL_STORAGE", real_storage)
+    services = {"web": {**IDLE, "volumes": [mount]}}
+    with unix_server(tmp_path):
+        with pytest.raises(BadConfig, match=r"web mounts .*/run/db"), running(project(tmp_path, services)):
+            pass
+        with running(project(tmp_path, services, 'unconfined = ["web"]')) as driver:
+            driver.start("web")
+            assert driver.exec("web", CONNECT).code == 0
+            assert confinement.blocked(driver) == []
+
+
+@pytest.mark.container
+def test_a_socket_in_an_external_volume_is_a_way_out(tmp_path):
+    need_engine(IMAGE)
+    with closing(engine.connect()) as client:
+        volume = client.volumes.create(f"laila-test-{uuid.uuid4().hex[:8]}")
+        try:
+            if not os.access(volume.attrs["Mountpoint"], os.W_OK):
+                pytest.skip("only the engine can look into its volumes")
+            services = {"web": {**IDLE, "volumes": ["theirs:/mnt:ro"]}}
+            file = project(tmp_path, services, volumes={"theirs": {"external": True, "name": volume.name}})
+            with (
+                unix_server(Path(volume.attrs["Mountpoint"])),
+                pytest.raises(BadConfig, match=r"web mounts .*/run/db"),
+                running(file),
+            ):
+                pass
+        finally:
+            volume.remove()
 
 
 def bind(source):

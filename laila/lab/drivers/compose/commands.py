@@ -58,6 +58,7 @@ class CommandAccess(Capability):
             "file": str(project.file),
             "files": project.files,
             "services": services,
+            "left_out": project.left_out,
             "inside": COMMAND_DIR if self._is_shared() else "",
             "theirs": self._engine.request("list your own project", self._theirs),
         }

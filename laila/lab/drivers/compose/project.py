@@ -15,7 +15,7 @@ from contextlib import suppress
 from dataclasses import asdict
 from functools import cached_property, partial
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from laila.errors import BadConfig, LabError
 from laila.lab.drivers import confinement, launch
@@ -26,7 +26,7 @@ from laila.lab.drivers.compose import file as compose_file
 from laila.lab.drivers.compose import health, rejections, storage
 from laila.lab.drivers.compose import ports as compose_ports
 from laila.lab.drivers.compose.builds import REPOSITORY, Builds, own_tag
-from laila.lab.drivers.compose.egress import ways_out
+from laila.lab.drivers.compose.egress import sockets, ways_out
 from laila.lab.drivers.compose.egress.firewall import Firewall
 from laila.lab.drivers.compose.file import PROJECT_LABEL, SERVICE_LABEL, Table
 from laila.lab.drivers.compose.nodes import NodeServices, compose_files
@@ -46,6 +46,9 @@ from laila.lab.drivers.linux import clock_shift, disks
 from laila.lab.remote import supervisor
 from laila.lab.topology import HERE, Topology
 from laila.lab.topology.passwords import in_secret_files
+
+if TYPE_CHECKING:
+    from laila.lab.drivers.compose.bind_mounts import BindSources
 
 _CLOCKS = "laila-lab-clocks"
 _ASSERTIONS = "laila-lab-assertions"
@@ -70,6 +73,8 @@ class ComposeProject:
         self._builds = Builds(engine.client, self.run)
         self.original: Table = {"name": "", "services": {}, "volumes": {}}
         """The project as it is outside the lab, once this process has created its copy."""
+        self.left_out: dict[str, str] = {}
+        """The services of inactive profiles that the copy lacks because of a way out, each with what to do."""
         self._host_reference = ""
         """Why the project keeps its fixed host ports; empty if they are moved."""
         self._container_ids: dict[str, str] = {}
@@ -317,35 +322,42 @@ class ComposeProject:
         if topology.preparation.eager_health_checks and has_start_interval(engine.client):
             health.concentrate_at_start(adapted["services"].values())
         adapt_to_engine(adapted, engine.client)
-        self._share_files(adapted, real_directories)
+        self._protect_files(adapted, real_directories)
+        self._share_files(adapted)
         self.firewall.adapt(adapted)
         return adapted
 
     def _confine(self, table: Table) -> None:
         """Put the services on networks of the run. Raises BadConfig if one of them has another way out."""
-        topology = self._topology
-        services = table["services"]
-        if not topology.reaches_everything:
-            found = ways_out.find(
-                table, compose_file.directory(self.files), self._engine.client.endpoint.socket
-            )
-            unconfined = self._unconfined(table)
-            unused = [
-                name
-                for name in found
-                if services[name].get(compose_file.PROFILES)
-                and name not in (*unconfined, topology.preparation.test_service)
-            ]
-            table["services"] = compose_file.without(table, unused)["services"]
-            confinement.require_confinable(
-                topology, {name: way for name, way in found.items() if name not in (*unused, *unconfined)}
-            )
+        if not self._topology.reaches_everything:
+            directory = compose_file.directory(self.files)
+            self._refuse(table, ways_out.find(table, directory, self._engine.client.endpoint.socket))
             ways_out.leave_default_bridge(table)
         replaced = compose_file.replace_external_networks(table, self._unconfined(table))
         inhabited = self._engine.request(
             "inspect networks", lambda: list(filter(self._is_inhabited, replaced))
         )
         confinement.note_blocked(self._driver, [f"the external network {name}" for name in inhabited])
+
+    def _refuse(self, table: Table, ways: Mapping[str, str]) -> None:
+        """Raise BadConfig for these services with their ways out. Those that may never be run are only left out."""
+        topology = self._topology
+        services = table["services"]
+        unconfined = self._unconfined(table)
+        refused = {name: way for name, way in ways.items() if name not in unconfined}
+        optional = [
+            name
+            for name, service in services.items()
+            if service.get(compose_file.PROFILES) and name != topology.preparation.test_service
+        ]
+        confinement.require_confinable(
+            topology, {name: way for name, way in refused.items() if name not in optional}
+        )
+        for name in optional:
+            needed = _with_dependencies(services, name)
+            if causes := {other: way for other, way in refused.items() if other in needed}:
+                self.left_out[name] = confinement.refusal(topology, causes)
+        table["services"] = compose_file.without(table, self.left_out)["services"]
 
     def _unconfined(self, table: Table) -> list[str]:
         """Return the services that the topology lists as `unconfined`, with their further replicas."""
@@ -412,34 +424,62 @@ class ComposeProject:
 
         return self._engine.request(f"inspect the volume {name}", inspect)
 
-    def _share_files(self, table: Table, real_directories: Collection[str]) -> None:
-        """Make bind-mounted files visible to an engine that may not see this process's file system.
+    def _protect_files(self, table: Table, real_directories: Collection[str]) -> None:
+        """Keep the services from changing the user's files, and from the servers behind the sockets among them."""
+        directory = compose_file.directory(self.files)
+        is_confined = not self._topology.reaches_everything
+        mounted = set(sockets.in_project(table, directory)) if is_confined else set()
+        if self._topology.preparation.for_command or self._spares_data:
+            self._engine.request(
+                "receive the files that the services mount",
+                lambda: self._bind_sources("copies").protect(
+                    table, is_local=self._is_local, but=real_directories
+                ),
+            )
+        if is_confined:
+            self._refuse(table, ways_out.remaining_sockets(table, directory, self._real_volumes(table)))
+            cut_off = mounted - set(sockets.in_project(table, directory))
+            paths = {socket for name, socket in cut_off if name in table["services"]}
+            confinement.note_blocked(self._driver, [f"the socket {path}" for path in paths])
 
-        For a command, the services cannot change the user's files, and share a directory with the lab.
-        """
+    def _real_volumes(self, table: Table) -> dict[str, str]:
+        """Return the directory of each external volume of the user's that the copy has not replaced."""
+        directories = {}
+        for key, volume in table["volumes"].items():
+            is_real = key in self.original["volumes"] and volume and volume.get("external")
+            if is_real and (real := self._inspect_volume(volume.get("name", key))):
+                directories[key] = real["Mountpoint"]
+        return directories
+
+    @property
+    def _is_local(self) -> bool:
+        """Whether the engine sees the files of this process."""
         engine = self._engine
-        preparation = self._topology.preparation
-        protects = preparation.for_command or self._spares_data
-        is_local = engine.job is None and engine.client.endpoint.socket and not in_container()
-        if is_local and not protects:
-            return
+        return engine.job is None and bool(engine.client.endpoint.socket) and not in_container()
+
+    def _bind_sources(self, volume: str) -> BindSources:
         from laila.lab.drivers.compose.bind_mounts import BindSources  # it imports the SDK
 
+        engine = self._engine
+        job_mounts = None if engine.job is None else engine.job.mounts()
+        return BindSources(engine.client, job_mounts, engine.name(volume), engine.labels())
+
+    def _share_files(self, table: Table) -> None:
+        """Make bind-mounted files visible to an engine that may not see this process's file system.
+
+        For a command, the services share a directory with the lab.
+        """
+
         def relocate() -> None:
-            job_mounts = None if engine.job is None else engine.job.mounts()
-            if protects:
-                copies = BindSources(engine.client, job_mounts, engine.name("copies"), engine.labels())
-                copies.protect(table, is_local=bool(is_local), but=real_directories)
-            if preparation.for_command:
+            if self._topology.preparation.for_command:
                 self.command_directory.mkdir(mode=0o755)
                 shared = {"type": "bind", "source": str(self.command_directory), "target": COMMAND_DIR}
                 for service in table["services"].values():
                     service["volumes"].append(shared.copy())
-            if not is_local:
-                sources = BindSources(engine.client, job_mounts, engine.name("files"), engine.labels())
-                sources.relocate(table, compose_file.directory(compose_files(self._topology)))
+            if not self._is_local:
+                self._bind_sources("files").relocate(table, compose_file.directory(self.files))
 
-        engine.request("receive the files that the services mount", relocate)
+        self._engine.request("receive the files that the services mount", relocate)
 
     def _add_disks(self, table: Table, names: Mapping[str, str]) -> None:
         """Put each volume that a node may write to on its own disk, if the topology asks for disks."""
@@ -496,6 +536,18 @@ class ComposeProject:
         nodes = {service_of(self._topology, name): name for name in self._topology.all_names}
         others = [service for service in table["services"] if service not in nodes]
         return nodes | {other: f"{other}.service" if other in nodes.values() else other for other in others}
+
+
+def _with_dependencies(services: Table, name: str) -> set[str]:
+    """Return a service and all that it depends on, directly or not."""
+    found = set()
+    waiting = [name]
+    while waiting:
+        service = waiting.pop()
+        if service in services and service not in found:
+            found.add(service)
+            waiting += services[service].get("depends_on") or ()
+    return found
 
 
 def _subnets(pools: Sequence[Mapping[str, str]] | None, key: str) -> list[Any]:

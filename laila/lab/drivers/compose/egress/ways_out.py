@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
-import os
-import stat
-from collections.abc import Iterator
-from contextlib import suppress
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 
-from laila.lab.drivers.compose import exposure
+from laila.lab.drivers.compose.egress import sockets
 from laila.lab.drivers.compose.file import Table, outside_containers
 
 _DEFAULT_BRIDGE = "laila-lab-bridge"
@@ -23,6 +20,15 @@ def find(table: Table, directory: str, engine_socket: str) -> dict[str, str]:
         if ways:
             found[name] = ways[0]
     return found
+
+
+def remaining_sockets(table: Table, directory: str, volumes: Mapping[str, str]) -> dict[str, str]:
+    """Describe the sockets that services still reach once the user's files have got their overlays.
+
+    `volumes` has the directories of the user's own volumes that the table still mounts.
+    """
+    found = [*sockets.in_project(table, directory), *sockets.in_volumes(table, volumes)]
+    return {name: f"mounts a folder that holds the socket {socket}" for name, socket in found}
 
 
 def leave_default_bridge(table: Table) -> None:
@@ -56,34 +62,12 @@ def _in_settings(table: Table, service: Table) -> Iterator[str]:
 def _in_mounts(table: Table, name: str, project: Path, engine_socket: str) -> Iterator[str]:
     """A socket accepts connections also through a read-only mount."""
     engine_sockets = [Path(path).resolve() for path in (*_ENGINE_SOCKETS, engine_socket) if path]
-    for _, source in exposure.mounts(table, name):
-        if source is None or source.path is None or source.volume:
-            continue
-        path = Path(source.path)
-        if path.suffix == ".sock" or _is_socket(path):  # an engine on another machine has other files
+    for path in sockets.host_paths(table, name):
+        if path.suffix == ".sock" or sockets.is_socket(path):  # an engine on another machine has other files
             yield f"mounts the socket {path}"
         elif any(path in socket.parents for socket in engine_sockets):
             yield f"mounts {path}, which holds the engine's socket"
         elif path.is_relative_to(project.resolve()):
-            continue  # there, the services create their own sockets
-        elif socket := _socket_below(path):
+            continue  # it depends on how the copy mounts it, which `remaining_sockets` knows
+        elif socket := next(sockets.below(path), None):
             yield f"mounts {path}, which holds the socket {socket.relative_to(path)}"
-
-
-def _socket_below(top: Path) -> Path | None:
-    directories = [] if top.parts[1:2] in (("proc",), ("sys",)) else [top]  # large, and without sockets
-    while directories:
-        # It may be a file, or only the engine may read it.
-        with suppress(OSError), os.scandir(directories.pop()) as entries:
-            for entry in entries:
-                if entry.is_dir(follow_symlinks=False):
-                    directories.append(Path(entry.path))
-                elif not entry.is_file(follow_symlinks=False) and _is_socket(Path(entry.path)):
-                    return Path(entry.path)
-    return None
-
-
-def _is_socket(path: Path) -> bool:
-    with suppress(OSError):
-        return stat.S_ISSOCK(os.lstat(path).st_mode)
-    return False
