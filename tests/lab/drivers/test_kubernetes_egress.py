@@ -8,7 +8,7 @@ import itertools
 import pytest
 import yaml
 
-from laila.lab.drivers.kubernetes.egress_policies import post_renderer, rules, ways_out
+from laila.lab.drivers.kubernetes.egress_policies import api_access, post_renderer, rules, ways_out
 from laila.lab.drivers.kubernetes.entrances import matches
 from laila.lab.topology.destinations import Destination
 
@@ -106,6 +106,20 @@ def binding(name):
     return resource("ClusterRoleBinding", roleRef={"name": name})
 
 
+def granted(verb, resources, group="", scope=""):
+    rules = [{"apiGroups": [group], "resources": [resources], "verbs": [verb]}]
+    reference = {"kind": f"{scope}Role", "name": "app"}
+    return [resource(f"{scope}Role", rules=rules), resource(f"{scope}RoleBinding", roleRef=reference)]
+
+
+def marked(kind, key):
+    return {**resource(kind), "metadata": {"name": "app", "annotations": {key: "true"}}}
+
+
+KUBECONFIG = "clusters:\n- cluster: {server: https://prod}\ncontexts: []\n"
+EVADES = "lets the copy change its NetworkPolicies or start pods"
+
+
 @pytest.mark.parametrize(
     ("objects", "way"),
     [
@@ -121,13 +135,39 @@ def binding(name):
         ([binding("cluster-admin")], "lets the copy change other namespaces"),
         ([binding("role"), role("get", "delete")], "lets the copy change other namespaces"),
         ([binding("role"), role("get", "list")], ""),
+        (granted("get", "nodes/proxy", scope="Cluster"), "lets the copy change other namespaces"),
+        (granted("create", "tokenreviews", scope="Cluster"), ""),
+        (granted("delete", "networkpolicies", "networking.k8s.io"), EVADES),
+        (granted("create", "pods"), EVADES),
+        (granted("patch", "deployments", "apps"), EVADES),
+        (granted("*", "*", "*"), EVADES),
+        ([resource("RoleBinding", roleRef={"kind": "ClusterRole", "name": "edit"})], EVADES),
+        (granted("patch", "pods"), ""),
+        (granted("update", "leases", "coordination.k8s.io"), ""),
+        (granted("*", "*", "shop.example.com"), ""),
+        ([resource("ConfigMap", data={"config": KUBECONFIG})], "has a kubeconfig"),
+        ([resource("Secret", stringData={"jwt": "eyJhbGciOiJub25lIn0.eyJzdWIiOiJhIn0.c2ln"})], ""),
+        ([resource("Pod", spec={"volumes": [{"hostPath": {"path": "/etc"}}]})], "mounts /etc, and so"),
+        ([resource("Pod", spec={"volumes": [{"hostPath": {"path": "/etc/localtime"}}]})], ""),
+        ([resource("APIService")], "applies to the whole cluster"),
+        ([marked("StorageClass", "storageclass.kubernetes.io/is-default-class")], "applies to the whole"),
+        ([resource("StorageClass")], ""),
         ([resource("Pod", spec={"hostNetwork": False}), policy({}, {})], ""),
     ],
 )
 def test_the_ways_past_the_policies_are_found(objects, way):
-    found = "".join(ways_out.find(objects).values())
+    found = "".join(ways_out.find(objects, [("v1", "APIService"), ("v1", "StorageClass")]).values())
     assert found.startswith(way)
     assert bool(found) == bool(way)
+
+
+def test_the_api_server_is_open_to_all_pods_only_if_an_operator_may_add_some():
+    job = resource("Job", spec={"template": {"spec": {"containers": [{}]}}})
+    bound = resource("RoleBinding", subjects=[{"kind": "Group", "name": "system:serviceaccounts"}])
+    database = resource("Cluster", version="postgresql.cnpg.io/v1")
+    jobs = {"matchExpressions": [{"key": "job-name", "operator": "Exists"}]}
+    for objects, clients in (([job], []), ([job, bound], [jobs]), ([job, database], [{}])):
+        assert api_access.clients(objects, "copy", lambda _: False) == clients
 
 
 def test_the_hosts_outside_are_listed_without_passwords():

@@ -43,6 +43,7 @@ from laila.lab.drivers.capabilities import (
     StateDisks,
 )
 from laila.lab.drivers.clients import LocalPrograms
+from laila.lab.drivers.confinement import Confinement
 from laila.lab.drivers.deployment import Deployment
 from laila.lab.drivers.kubernetes.capabilities import PodAgents, PodPackets, PodRelays
 from laila.lab.drivers.kubernetes.clients import ClientPod, PodClients
@@ -162,6 +163,8 @@ class KubernetesDriver(Driver):
             Relays: PodRelays(packets),
             **_UNSUPPORTED,
         }
+        if not self.borrowed:
+            self._capabilities[Confinement] = self._own_namespace.egress
 
     # -- the run
 
@@ -206,6 +209,7 @@ class KubernetesDriver(Driver):
         return {key: value for key, value in facts.items() if value}
 
     def close(self) -> None:
+        self._own_namespace.egress.close()
         for part in (self._helpers, self._forwards, self._logs, self.pods, self.cluster):
             part.close()
 

@@ -263,6 +263,12 @@ def nested(value: object, key: str) -> Iterator[Object]:
             yield from nested(item, key)
 
 
+def is_built_in(resource: Object) -> bool:
+    """Whether an object is of a kind that Kubernetes defines, and not one for an operator."""
+    group = resource["apiVersion"].rpartition("/")[0]
+    return "." not in group or group.endswith(".k8s.io")
+
+
 def require_local_addresses(objects: Sequence[Object], namespace: str) -> None:
     """Raise BadConfig if an object names one of these Services in another namespace, where the real nodes may run."""
     services = [re.escape(item["metadata"].get("name", "")) for item in objects if item["kind"] == "Service"]

@@ -9,7 +9,7 @@ from __future__ import annotations
 import base64
 import contextlib
 import json
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
 from laila.errors import BadConfig, LabError
@@ -18,7 +18,7 @@ from laila.lab.drivers.base import Driver, record
 from laila.lab.drivers.deployment import REAL_STORAGE_OPTION, note_written, uses_real_storage
 from laila.lab.drivers.kubernetes import manifests, pod_status, references
 from laila.lab.drivers.kubernetes.cluster import spec_of
-from laila.lab.drivers.kubernetes.egress_policies import post_renderer, ways_out
+from laila.lab.drivers.kubernetes.egress_policies import cluster_rights, post_renderer, ways_out
 from laila.lab.drivers.kubernetes.egress_policies.policies import EgressPolicies
 from laila.lab.drivers.kubernetes.manifests import ClusterTools, Object
 from laila.lab.drivers.kubernetes.pods import NodePods
@@ -64,7 +64,7 @@ class RunNamespace:
         self._name = pods.namespace
         self._spec = spec_of(driver.topology)
         self._tools = ClusterTools(pods.cluster, driver.run.run_id)
-        self._egress = EgressPolicies(driver, pods, run_labels(driver.run))
+        self.egress = EgressPolicies(driver, pods, run_labels(driver.run), RUN_LABEL)
 
     def install(self) -> None:
         """Create the namespace, the Secrets, the manifests and the release. Waits only for the chart's hooks."""
@@ -76,22 +76,23 @@ class RunNamespace:
         secrets = self._secrets()
         self._driver.passwords.learn(plain, of_chart, secrets)
         manifests.require_local_addresses([*plain, *of_chart, *secrets], self._name)
-        if all(map(_is_built_in, plain + of_chart)):  # an operator creates Services of its own
+        if all(map(manifests.is_built_in, plain + of_chart)):  # an operator creates Services of its own
             manifests.require_local_servers([*plain, *of_chart, *secrets])
         self._require_own_storage(plain + of_chart)
-        confinement.require_confinable(self._driver.topology, ways_out.find(plain + of_chart))
+        scopes = self._cluster_kinds({resource["apiVersion"] for resource in plain + of_chart})
+        self._require_confinable([*plain, *of_chart, *secrets], scopes)
         own: Object = next(
             (resource["metadata"] for resource in plain if resource["kind"] == "Namespace"), {}
         )
         plain = [resource for resource in plain if resource["kind"] != "Namespace"]
         self._create(own.get("labels") or {}, own.get("annotations") or {})
-        new = self._claim_cluster_objects(plain + of_chart)
+        new = self._claim_cluster_objects(plain + of_chart, scopes)
         for secret in secrets:
             request = self._cluster.core.create_namespaced_secret
             self._cluster.request(
                 f"create the Secret {secret['metadata']['name']}", request, self._name, secret
             )
-        allowed = self._egress.install([*plain, *of_chart, *secrets])
+        allowed = self.egress.install([*plain, *of_chart, *secrets])
         definitions = [
             resource for resource in plain if resource["kind"] == _DEFINITION and _reference(resource) in new
         ]
@@ -114,6 +115,14 @@ class RunNamespace:
         )
         self._suspend_cron_jobs(plain + of_chart)
         self._require_references(plain + of_chart)
+
+    def _require_confinable(self, objects: Sequence[Object], scopes: Collection[tuple[str, str]]) -> None:
+        topology = self._driver.topology
+        if not topology.reaches_everything:
+            found = ways_out.find(objects, scopes) | cluster_rights.ways_out(
+                self._cluster, self._name, objects
+            )
+            confinement.require_confinable(topology, found)
 
     def _install_chart(self, of_chart: Sequence[Object], allowed: Sequence[Object]) -> None:
         timeout = f"--timeout={manifests.INSTALL_TIMEOUT}s"
@@ -189,7 +198,7 @@ class RunNamespace:
 
     def _require_references(self, objects: Sequence[Object]) -> None:
         """Raise BadConfig if the nodes' pods need an object that nothing creates. They would wait for minutes."""
-        if any(item["kind"] == "Job" or not _is_built_in(item) for item in objects):
+        if any(item["kind"] == "Job" or not manifests.is_built_in(item) for item in objects):
             return  # a Job or an operator may take its time
         workloads = {node.workload for node in self._driver.topology.nodes}
         for item in objects:
@@ -254,13 +263,14 @@ class RunNamespace:
             secrets.append({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": name}, "data": data})
         return secrets
 
-    def _claim_cluster_objects(self, objects: Sequence[Object]) -> list[str]:
+    def _claim_cluster_objects(
+        self, objects: Sequence[Object], scopes: Collection[tuple[str, str]]
+    ) -> list[str]:
         """Record the cluster-scoped objects that the run will create, and return their references.
 
         Definitions of custom resources that exist are used as they are, as Helm does. The objects of a new definition
         are deleted with it.
         """
-        scopes = self._cluster_kinds({resource["apiVersion"] for resource in objects})
         named = [
             _reference(resource)
             for resource in objects
@@ -328,6 +338,7 @@ class RunNamespace:
     def remove(self) -> None:
         """Delete the namespace and the run's cluster-scoped objects, and wait until they are gone."""
         cluster = self._cluster
+        self.egress.close()
         try:
             self._note_written_storage()
             self._delete_cluster_objects()
@@ -391,11 +402,6 @@ def _impatient(objects: Sequence[Object], secrets: Sequence[Object]) -> list[Obj
         if resource["kind"] in ("Job", "Pod") or "progressDeadlineSeconds" in (resource.get("spec") or {})
         if references.secret_names(resource) - defined
     ]
-
-
-def _is_built_in(resource: Object) -> bool:
-    group = resource["apiVersion"].rpartition("/")[0]
-    return "." not in group or group.endswith(".k8s.io")
 
 
 def _reference(resource: Object) -> str:

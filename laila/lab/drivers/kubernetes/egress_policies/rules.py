@@ -9,6 +9,7 @@ much, and a user's policy that allows port 443 would open the way to their bucke
 
 from __future__ import annotations
 
+import copy
 import ipaddress
 import itertools
 from collections.abc import Iterator, Sequence
@@ -76,6 +77,22 @@ def unselected(policies: Sequence[Object]) -> list[Object]:
     return [_selector(terms) for terms in sorted(map(sorted, choices))]
 
 
+def for_some(
+    pods: Object, rule: Object, policies: Sequence[Object], namespace: str
+) -> list[tuple[Object, list[Object]]]:
+    """Return the selectors and rules that allow one more rule to some pods, as far as the user's policies do."""
+    found = [(_both(pods, selector), [rule]) for selector in unselected(policies)]
+    for policy in copy.deepcopy(policies):
+        narrow(policy, [rule], namespace)
+        if policy["spec"]["egress"]:
+            found.append((_both(pods, policy["spec"].get("podSelector")), policy["spec"]["egress"]))
+    return found
+
+
+def _both(one: Object | None, other: Object | None) -> Object:
+    return _selector([*_terms(one), *_terms(other)])
+
+
 def _terms(selector: Object | None) -> list[Term]:
     selector = selector or {}
     terms: list[Term] = [(key, "In", (value,)) for key, value in (selector.get("matchLabels") or {}).items()]
@@ -105,10 +122,7 @@ def _common_peer(own: Object, allowed: Object, namespace: str) -> Iterator[Objec
     else:
         if own.get("namespaceSelector") is None:
             own = in_namespace(namespace, own.get("podSelector"))
-        yield {
-            key: _selector([*_terms(own.get(key)), *_terms(allowed.get(key))])
-            for key in ("namespaceSelector", "podSelector")
-        }
+        yield {key: _both(own.get(key), allowed.get(key)) for key in ("namespaceSelector", "podSelector")}
 
 
 def _common_block(own: Object, allowed: Object) -> Iterator[Object]:

@@ -3,30 +3,46 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from pathlib import PurePosixPath
 
+from laila.lab.drivers.kubernetes.egress_policies import api_access
 from laila.lab.drivers.kubernetes.manifests import Object, decoded, nested
 from laila.lab.topology.destinations import Destination
 
 _FURTHER_NETWORKS = "k8s.v1.cni.cncf.io/networks"
 _SOCKET_DIRECTORIES = ("/", "/var", "/run", "/var/run", "/run/containerd", "/var/run/containerd", "/run/crio")
-_READING_VERBS = {"get", "list", "watch"}
-_REVIEWS = {"tokenreviews", "subjectaccessreviews"}
-_HARMLESS_ROLES = ("view", "system:auth-delegator")
+_CREDENTIAL_DIRECTORIES = ("/etc/kubernetes", "/etc/rancher", "/var/lib/kubelet", "/root/.kube")
+_PASSIVE_KINDS = (
+    "Namespace", "CustomResourceDefinition", "ClusterRole", "ClusterRoleBinding", "PersistentVolume", "StorageClass",
+    "IngressClass", "PriorityClass", "RuntimeClass",
+)  # fmt: skip
+"""The cluster-scoped kinds that affect only the objects which name them, unless they are marked as below."""
+_FOR_EVERYONE = re.compile(r"/is-default-class$|/aggregate-to-")
 _HOST = r"((?:[\w-]+\.)+[\w-]+)"
 _URL = re.compile(rf"\w://(?:\S*@)?{_HOST}(?::(\d+))?(?![^\s\"']*@)")
 _ADDRESS = re.compile(rf"{_HOST}:(\d+)")
 _BUCKET = re.compile(r"\b(?:s3|gs)://[a-z0-9][a-z0-9.-]*(?![^\s\"']*(?:@|endpoint=))")
 
 
-def find(objects: Sequence[Object]) -> dict[str, str]:
-    """Describe the first way out of each object that has one, by its `kind/name`."""
+def find(objects: Sequence[Object], cluster_kinds: Collection[tuple[str, str]] = ()) -> dict[str, str]:
+    """Describe the first way out of each object that has one, by its `name_of`.
+
+    `cluster_kinds` has the API version and the kind of each cluster-scoped resource.
+    """
     found = {}
     for resource in objects:
-        if ways := [*_of_pods(resource), *_of_policy(resource), *_of_binding(resource, objects)]:
-            found[f"{resource['kind'].lower()}/{resource['metadata'].get('name')}"] = ways[0]
+        ways = [*_of_pods(resource), *_of_policy(resource), *_through_api(resource, objects)]
+        if (resource["apiVersion"], resource["kind"]) in cluster_kinds and _affects_others(resource):
+            ways.append("applies to the whole cluster")
+        if ways:
+            found[name_of(resource)] = ways[0]
     return found
+
+
+def name_of(resource: Object) -> str:
+    """Return the `kind/name` by which `unconfined` lists an object."""
+    return f"{resource['kind'].lower()}/{resource['metadata'].get('name')}"
 
 
 def _of_pods(resource: Object) -> Iterator[str]:
@@ -41,6 +57,10 @@ def _of_pods(resource: Object) -> Iterator[str]:
         path = PurePosixPath(str(source.get("path")))
         if source.get("type") == "Socket" or path.suffix == ".sock" or str(path) in _SOCKET_DIRECTORIES:
             yield f"mounts {path}, and so a socket of its machine"
+        elif any(
+            path.is_relative_to(one) or path in PurePosixPath(one).parents for one in _CREDENTIAL_DIRECTORIES
+        ):
+            yield f"mounts {path}, and so its machine's credentials for the cluster"
 
 
 def _of_policy(resource: Object) -> Iterator[str]:
@@ -52,20 +72,23 @@ def _of_policy(resource: Object) -> Iterator[str]:
         yield "is a hook of the chart, whose egress rules the lab cannot narrow"
 
 
-def _of_binding(resource: Object, objects: Sequence[Object]) -> Iterator[str]:
-    """The copy reaches the API server, which therefore must not let it change other namespaces."""
-    if resource["kind"] != "ClusterRoleBinding":
-        return
-    name = (resource.get("roleRef") or {}).get("name")
-    roles = [one for one in objects if one["kind"] == "ClusterRole" and one["metadata"].get("name") == name]
-    only_reads = all(
-        set(rule.get("verbs") or ()) <= _READING_VERBS or set(rule.get("resources") or ["*"]) <= _REVIEWS
-        for role in roles
-        for rule in role.get("rules") or ()
-    )
-    is_known = bool(roles) and not any(nested(roles, "aggregationRule"))
-    if name not in _HARMLESS_ROLES and not (is_known and only_reads):
-        yield f"lets the copy change other namespaces, with the role {name}"
+def _through_api(resource: Object, objects: Sequence[Object]) -> Iterator[str]:
+    """These count even for a pod that the policies keep from the API server, which may run on its own machine."""
+    if resource["kind"] in api_access.BINDINGS:
+        is_outside = resource["kind"] == "ClusterRoleBinding"
+        if way := api_access.excess(resource, objects, is_outside=is_outside):
+            yield way
+    if any(api_access.is_credential(text) for text, _ in _settings([resource])):
+        yield "has a kubeconfig or a token for a cluster"
+
+
+def _affects_others(resource: Object) -> bool:
+    """Whether a cluster-scoped object acts on other namespaces, as a webhook or a default class does."""
+    metadata = resource["metadata"]
+    marks = (metadata.get("annotations") or {}) | (metadata.get("labels") or {})
+    if any(_FOR_EVERYONE.search(key) and value == "true" for key, value in marks.items()):
+        return True
+    return resource["kind"] not in _PASSIVE_KINDS or bool(resource.get("globalDefault"))
 
 
 def named_outside(objects: Sequence[Object]) -> list[Destination]:
