@@ -8,8 +8,9 @@ Two things are hidden. One is whatever stands in the place of a password, as in 
 other is each password that the run's settings have, wherever it appears, since programs repeat their arguments.
 
 A short password or a plain word, such as `test`, is *weak*. Replacing it everywhere would change the names and values
-on which a verdict rests. So it is hidden only as a word of a sentence, and not if the settings also have it in the
-open, as the name of a user or a service.
+on which a verdict rests. So it is hidden behind what marks it in the settings, as in `-ptest` or `TOKEN=test`.
+Elsewhere it is hidden only as a word of a sentence, and not if it has fewer than four characters, or if the settings
+also have it in the open, as the name of a user or a service.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ import os
 import re
 import shlex
 from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
 from itertools import chain, pairwise
 from pathlib import Path
 from typing import Any
@@ -34,31 +36,64 @@ HIDDEN = "***"
 _MIN_LENGTH = 4
 _MAX_SECRET_BYTES = 1 << 16
 _NAME = (
-    r"(?:passw(?:or)?d|passphrase|requirepass|masterauth|[_.-]pwd"
+    r"(?:passw(?:or)?d|passphrase|requirepass|masterauth|cli_auth|[_.-]pwd"
     r"|(?<![a-z])(?:pass|secret|token|(?:api|access|secret|private)[_-]?key))"
 )
 """The end of the name of a variable, an option or a field whose value is a password."""
 _IS_NAME = re.compile(rf"(?i){_NAME}$")
-_ASSIGNMENT = re.compile(rf"(?is){_NAME}=(.+)")
+_ASSIGNMENT = re.compile(rf"(?is)({_NAME}=)(.+)")
 _IN_ADDRESS = r"""(?P<login> ://[^\s/:@\["]{0,256}: ) (?! \d+[/,?] ) (?P<password> [^\s"]{1,256} ) (?=@)"""
 _IN_PLACE = re.compile(
     rf"""(?ix) {_IN_ADDRESS}
     | (?P<name> passw(?:or)?d (?: = | \\?["']\s?[:=]\s?(?=\\?["']) ) | --password\ (?!-) )
       (?: (?P<quote> \\?["'] ) [^"'\\\n]+ | [^\s&;"'`<\\]+ )"""
 )
+_USER = r"(?: -u\ ? | --user(?:name)?[\ =] )"
+_ACCOUNT = rf"{_USER} [a-zA-Z_][\w-]* (?!\S)"
+_PORTS = r"[\d.:\[\],-]+ (?:/[a-z]+)? (?!\S)"
+_OTHER_OPTION = r"""(?:
+    (?: [a-z]+(?:[_.:-][a-z]+)* | [a-zA-Z]{1,3} | rint0 ) (?!\S)  # -progress, -pno:warnings, -pR
+    | [a-z][a-zA-Z_.-]* =[^\s=] | \.{0,2}/ | =                    # -pidFile=x, -p/tmp, -p=80
+)"""
 _IN_COMMAND = re.compile(
     rf"""(?x) {_IN_ADDRESS}
-    | \b(?:mysql|mariadb)\S* (?:\ \S+){{0,20}}? \ -p (\S+)
-    | \b(?:redis|valkey)-\S+ (?:\ \S+){{0,20}}? \ -a\ (\S+)
-    | \b(?:sshpass|mongo\w*) (?:\ \S+){{0,20}}? \ -p\ ?(\S+)
-    | \b(?:curl|etcdctl) (?:\ \S+){{0,20}}? \ (?:-u|--user)[\ =][^\s:]+: (\S+)
+    | (?<!\S) {_USER} (?!\d+:) [^\s:]*: (?! // | \d+/ ) (\S+)  # not a user and a group by number, and no address
     | (?i: \b(?:password|identified\ by)\ ' ([^']+) ' | \b(?:bearer|basic)\ ([\w.+/=~-]{{8,}}) )
-    | (?i: ;\ ?pwd=([^;]+) | _auth=(?:[\w.-]+/)?(\S{{6,}})$ )  # ODBC; Neo4j and redis-cli
+    | (?i: ;\ ?pwd=([^;]+) | _auth=(?:[\w.-]+/)?(\S{{6,}})$ )  # ODBC; Neo4j
     | [\w.-]: ([^\s:]\S{{0,255}}) @(?:tcp|unix)\(                # MySQL in Go
     | LAILA_LAB_LOGIN=[^:]*: (.+)"""
 )
 """The places of passwords that have no telling name. The last group of a match is the password."""
+_IN_SHORT_OPTION = re.compile(
+    rf"""(?x) \b(?:mysql|mariadb)\S* (?:\ \S+){{0,20}}? \ -p (\S+)
+    | \b(?:redis|valkey)-\S+ (?:\ \S+){{0,20}}? \ -a\ (\S+)
+    | \b(?:sshpass|mongo\w*) (?:\ \S+){{0,20}}? \ -p\ ?(\S+)
+    | (?<!\S) {_ACCOUNT} \ -p (?!{_PORTS}) (\S+)
+    | \ -p (?!{_PORTS}) (\S+) (?= \ {_ACCOUNT} )
+    | \ -p (?!{_PORTS}) (?!{_OTHER_OPTION}) (\S+)"""
+)
+"""The same for `-p`. In any program it has a password if it is next to a user, or reads as no port and no option."""
+_QUOTES = r"""[\\"']*"""
+_SEPARATORS = {" ": r"""[\s\\"',]+""", "=": rf"{_QUOTES}\s?[=:]\s?"}
+"""How these may be written when a command or a variable is quoted for a shell, or shown as a list or a table."""
 _WORD = re.compile(r"[^\W_]+")
+
+
+@dataclass(frozen=True, slots=True)
+class _Place:
+    """A password in the settings, and the text before and after it that marks it as one."""
+
+    before: str
+    password: str
+    after: str = ""
+
+    def pattern(self) -> re.Pattern[str]:
+        """Return what finds the password in this place. Its first group is the text before it."""
+        before = "".join(_SEPARATORS.get(character) or re.escape(character) for character in self.before)
+        if self.before.startswith("-"):
+            before = rf"(?<![\w-]){before}"
+        forms = "|".join(map(re.escape, sorted(_forms(self.password), key=len, reverse=True)))
+        return re.compile(rf"({before}{_QUOTES})(?:{forms})(?![^\W_])(?={re.escape(self.after)})")
 
 
 class Passwords:
@@ -69,6 +104,8 @@ class Passwords:
         self._open_words = {"true", "false", "none", "null"}
         self._strong: Sequence[str] = ()
         self._weak: Sequence[str] = ()
+        self._places: dict[_Place, re.Pattern[str]] = {}
+        """Those of the weak passwords."""
         self.learn(*settings)
 
     @classmethod
@@ -86,22 +123,27 @@ class Passwords:
     def learn(self, *settings: object) -> None:
         """Add the passwords of further settings."""
         for name, words in chain.from_iterable(_values("", data) for data in settings):
-            found = set(filter(None, _in_value(name, words)))
+            places = [place for place in _in_value(name, words) if place.password.strip("\"'")]
+            weak = [place for place in places if any(map(_is_weak, _forms(place.password)))]
+            self._places = self._places | {place: place.pattern() for place in weak}  # other threads read it
+            found = {place.password for place in places}
             self._found |= found
             text = " ".join(words)
             for password in sorted(found, key=len, reverse=True):
-                text = text.replace(password, " ")
+                text = re.sub(rf"{re.escape(password)}(?![^\W_])", " ", text)
             self._open_words.update(_WORD.findall(f"{name} {text}"))
         forms = {form for password in self._found for form in _forms(password) if len(form) >= _MIN_LENGTH}
-        longest_first = sorted(forms - self._open_words, key=len, reverse=True)
+        longest_first = sorted(forms, key=len, reverse=True)
         self._strong = [form for form in longest_first if not _is_weak(form)]
-        self._weak = [form for form in longest_first if _is_weak(form)]
+        self._weak = [form for form in longest_first if _is_weak(form) and form not in self._open_words]
 
     def may_be_in(self, text: str) -> bool:
         """Return False if `hide` would change nothing. This is much faster."""
         if "://" in text or "passw" in text.lower():
             return True
-        return any(map(text.__contains__, self._strong)) or any(map(text.__contains__, self._weak))
+        if any(map(text.__contains__, self._strong)) or any(map(text.__contains__, self._weak)):
+            return True
+        return any(pattern.search(text) for pattern in self._places.values())
 
     def hide(self, text: str) -> str:
         """Return a message or a log without passwords."""
@@ -110,20 +152,31 @@ class Passwords:
         for password in self._strong:
             text = text.replace(password, HIDDEN)
         text = _IN_PLACE.sub(rf"\g<login>\g<name>\g<quote>{HIDDEN}", text)
+        text = self._hide_in_places(text)
         if re.search(r"\s", text):
             for password in self._weak:
                 text = re.sub(rf"(?<![^\W_]){re.escape(password)}(?![^\W_])", HIDDEN, text)
         return text
 
-    def hide_in(self, data: Any) -> Any:
-        """Return a copy of plain data without passwords in its values."""
+    def hide_in(self, data: Any, before: str = "") -> Any:
+        """Return a copy of plain data without passwords in its values. `before` is its key or its option."""
         if isinstance(data, str):
-            return self.hide(data)
+            text = self.hide(data)
+            marked = self._hide_in_places(before + text)
+            return marked.removeprefix(before) if marked.startswith(before) else text
         if isinstance(data, Mapping):
-            return {key: self.hide_in(value) for key, value in data.items()}
+            return {key: self.hide_in(value, f"{key}=") for key, value in data.items()}
         if isinstance(data, list | tuple):
-            return [self.hide_in(item) for item in data]
+            return [
+                self.hide_in(item, f"{previous} " if isinstance(previous, str) else "")
+                for previous, item in pairwise([None, *data])
+            ]
         return data
+
+    def _hide_in_places(self, text: str) -> str:
+        for pattern in self._places.values():
+            text = pattern.sub(rf"\1{HIDDEN}", text)
+        return text
 
 
 def _values(name: str, data: object) -> Iterator[tuple[str, Sequence[str]]]:
@@ -165,19 +218,22 @@ def _opened_secret(secret: Mapping[str, Any]) -> dict[str, str]:
     return values
 
 
-def _in_value(name: str, words: Sequence[str]) -> Iterator[str]:
+def _in_value(name: str, words: Sequence[str]) -> Iterator[_Place]:
     """Yield the passwords in the value of a field, which may be a command."""
     if len(words) == 1 and _IS_NAME.search(name):
-        yield words[0]
-    for match in _IN_COMMAND.finditer(f"{name}={' '.join(words)}"):
-        yield match[match.lastindex or 0]
+        yield _Place(f"{name}=", words[0])
+    text = f"{name}= {' '.join(words)}" if words and words[0].startswith("-") else f"{name}={' '.join(words)}"
+    for match in chain(_IN_COMMAND.finditer(text), _IN_SHORT_OPTION.finditer(text)):
+        start, end = match.span(match.lastindex or 0)
+        option = re.split(" (?=-)", text[match.start() : start])[-1]
+        yield _Place(option, text[start:end], text[end : match.end()])
     for before, word in pairwise(["", *words]):
         if before.startswith("-") and _IS_NAME.search(before) and not word.startswith("-"):
-            yield word
+            yield _Place(f"{before} ", word)
         if assignment := _ASSIGNMENT.search(word):
-            yield re.split(r"[&;\s]", assignment[1])[0]
+            yield _Place(assignment[1], re.split(r"[&;\s]", assignment[2])[0])
             if " " not in word[: assignment.start()]:  # the whole argument may be one assignment
-                yield assignment[1]
+                yield _Place(assignment[1], assignment[2])
         if len(parts := _shell_words(word)) > 1:
             yield from _in_value("", parts)
 

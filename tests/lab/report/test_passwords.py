@@ -32,6 +32,10 @@ PASSWORD = "Tr0ub4dor-3"  # noqa: S105  it is made up
         f"mysql -u root -p{PASSWORD} -e 'STOP REPLICA'",
         ["redis-cli", "-p", "6379", "-a", PASSWORD, "role"],
         f"curl -u admin:{PASSWORD} http://db/promote",
+        ["dbtool", f"-p{PASSWORD}", "status"],
+        [f"-p{PASSWORD}"],
+        f"dbtool -u admin:{PASSWORD} status",
+        ["dbtool", f"--user=admin:{PASSWORD}"],
         f"curl -H 'Authorization: Bearer {PASSWORD}' http://db/promote",
         f"psql -c \"ALTER ROLE app PASSWORD '{PASSWORD}'\"",
         {"services": {"db": {"environment": {"MYSQL_PWD": PASSWORD}}}},
@@ -64,6 +68,57 @@ def test_a_password_of_the_settings_is_hidden_wherever_it_appears(settings):
 )
 def test_an_unknown_password_is_hidden_by_its_place(text, shown):
     assert Passwords().hide(text) == (shown or text)
+
+
+@pytest.mark.parametrize("password", ["x", "ab1", "shop"])
+@pytest.mark.parametrize(
+    "command",
+    [
+        "dbtool -u root -p{} status",
+        "dbtool -p{} --user=root",
+        "dbtool -u root:{} status",
+        "mysql -h db -p{}",
+        "redis-cli -a {} role",
+        "server --requirepass {}",
+        "env API_TOKEN={} client",
+        "client app:{}@tcp(db)/",
+        "client postgresql://app:{}@db",
+    ],
+)
+def test_a_weak_password_is_hidden_in_its_place_however_that_is_written(command, password):
+    words = command.format(password).split()
+    hidden = command.format("***").split()
+    passwords = Passwords(words, {"user": "shop"})
+    for write in (" ".join, json.dumps, repr, lambda words: json.dumps(json.dumps(words))):
+        assert passwords.hide(write(words)) == write(hidden)
+    assert passwords.hide_in(words) == hidden
+    values = {"key": password, "value": f"root:{password}2", "nodes": ["root", password]}
+    assert passwords.hide_in(values) == values
+
+
+def test_a_short_password_of_a_variable_is_hidden_behind_its_name():
+    passwords = Passwords({"DB_PASS": "ab1"})
+    assert passwords.hide("DB_PASS=ab1 {'DB_PASS': 'ab1'} ab1") == "DB_PASS=*** {'DB_PASS': '***'} ab1"
+    assert passwords.hide_in({"DB_PASS": "ab1", "key": "ab1"}) == {"DB_PASS": "***", "key": "ab1"}
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        "-p8080 -u 1000:1000 -progress",
+        "-u app -p127.0.0.1:8080:80/tcp",
+        "-pno:cacheprovider -pprof-address -pidFile=app.pid -p/var/run -pR -print0",
+        "-u redis://cache:6379 -p 6379",
+        "-u app.py -progress",
+    ],
+)
+def test_options_that_only_resemble_those_of_a_password_stay(options):
+    command = f"program {options}"
+    assert Passwords(command, command.split()).hide(f"{command} failed") == f"{command} failed"
+
+
+def test_a_strong_password_is_hidden_although_the_settings_also_have_it_unmarked():
+    assert Passwords({"PASSWORD": "Tr0ub4dor"}, ["login", "Tr0ub4dor"]).hide("login Tr0ub4dor") == "login ***"
 
 
 def test_the_content_of_a_secret_file_is_a_password(tmp_path):
