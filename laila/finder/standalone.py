@@ -55,7 +55,9 @@ class StandaloneSearch:
         self._command = run_options.command
         self._run_id = new_run_id()
         out = run_options.directory
-        agenda = Agenda(out, file_name(*scope.names(NAME)), options.part, only_changed=options.only_changed)
+        passwords = Passwords(scope.argv, os.environ)
+        name = file_name(*scope.names(NAME), passwords)
+        agenda = Agenda(out, name, options.part, only_changed=options.only_changed, passwords=passwords)
         directory = run_folder.make(out, f"{self._run_id}-races")
         self._ledger = Ledger(
             options,
@@ -63,7 +65,7 @@ class StandaloneSearch:
             agenda,
             Coverage(agenda),
             Failures(known, only_damage=options.only_damage),
-            passwords=Passwords(scope.argv, os.environ),
+            passwords=passwords,
         )
         self._search = InProcessSearch(self._ledger, progress, scope)
         self._log = directory / "logs" / "command.log"

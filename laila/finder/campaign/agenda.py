@@ -1,11 +1,13 @@
 """The systematic faults that are still to be tried, in this campaign and in those that continue it.
 
-Its files name no path, no run and no machine, so that they work from a cache in another job.
+Its files name no path, no run and no machine, so that they work from a cache in another job. They have no
+passwords either, because CI uploads them with the runs.
 """
 
 from __future__ import annotations
 
 import dataclasses
+import functools
 import json
 import re
 import zlib
@@ -18,6 +20,7 @@ from laila.errors import BadConfig, LabError
 from laila.finder.campaign.candidates import Candidate, stops_a_node
 from laila.finder.campaign.outcome import Aim
 from laila.lab.faults.schedule import format_schedule, schedule
+from laila.lab.topology.passwords import Passwords
 from laila.system.files.durable_files import replace_durably
 
 DIRECTORY = "campaign-progress"
@@ -27,9 +30,10 @@ _SINGLES_PER_SECOND_FAULT = 2
 """After the first round, how many single faults are tried between two suggested ones."""
 
 
-def file_name(topology: str, workloads: Sequence[str]) -> str:
+def file_name(topology: str, workloads: Sequence[str], passwords: Passwords) -> str:
     """Return the stem of the files that campaigns keep for a topology and its workloads."""
-    return re.sub(r"[^\w-]+", "-", "-".join([topology, *sorted(workloads)]))[:100]
+    words = passwords.hide_in([topology, *sorted(workloads)])  # a workload may be a command
+    return re.sub(r"[^\w-]+", "-", "-".join(words))[:100]
 
 
 class Agenda:
@@ -47,8 +51,15 @@ class Agenda:
     """
 
     def __init__(
-        self, out: str | Path, name: str, shard: tuple[int, int] = (1, 1), *, only_changed: bool = False
+        self,
+        out: str | Path,
+        name: str,
+        shard: tuple[int, int] = (1, 1),
+        *,
+        only_changed: bool = False,
+        passwords: Passwords | None = None,
     ) -> None:
+        self._hide = functools.cache((passwords or Passwords()).hide)
         suffix = "" if shard[1] == 1 else f"-{shard[0]}-of-{shard[1]}"
         self.path = Path(out, DIRECTORY, f"{name}{suffix}.json")
         self._shard = shard
@@ -59,6 +70,8 @@ class Agenda:
         self._record = self.path.with_suffix(".complete.json")
         self._only_changed = only_changed
         self._passed_before: set[str] = set()
+        """The names in the record. Like those in `_passed_earlier`, they have no passwords."""
+        self._passed_earlier: set[str] = set()
         self._singles: deque[Candidate] = deque()
         self._suggested: deque[Candidate] = deque()
         self._taken = 0
@@ -75,7 +88,7 @@ class Agenda:
         self._plan((candidate for candidate in systematic if self._is_own(str(candidate))), self._singles)
         self._plan(self._discovered, self._suggested)
         self.inherited = len(self._tried)
-        self.unchanged = len(self._tried & self._passed_before)
+        self.unchanged = sum(self._hide(name) in self._passed_before for name in self._tried)
         if not self.left:
             self._save()
 
@@ -93,7 +106,7 @@ class Agenda:
         if self._is_own(race.place) and str(race) not in self.planned:
             self._plan([race], self._singles)
             self.inherited += str(race) in self._tried
-            self.unchanged += str(race) in self._passed_before
+            self.unchanged += self._hide(str(race)) in self._passed_before
         return self.is_open(race)
 
     def _is_own(self, name: str) -> bool:
@@ -153,28 +166,43 @@ class Agenda:
 
     def revoke(self, names: Iterable[str]) -> None:
         """Take back the passes of these candidates, so that the next campaign tries them again."""
-        self._passed.difference_update(names)
+        for name in names:
+            self._passed.discard(name)
+            self._passed_earlier.discard(self._hide(name))
         self._save()
 
     def _save(self) -> None:
-        discovered = [
-            [
-                format_schedule((candidate.turn,)),
-                candidate.kind,
-                candidate.place,
-                dataclasses.astuple(candidate.aim),
-            ]
-            for candidate in self._discovered
-        ]
+        hide = self._hide
+        passed = {*self._passed_earlier, *map(hide, self._passed)}
+        # Names that differ only in a password become one, which has passed only if all have.
+        passed -= {hide(name) for name in self.planned.keys() - self._passed} - self._passed_earlier
         path = self.path
-        content = {"passed": sorted(self._passed), "discovered": discovered}
+        content: dict[str, object] = {
+            "passed": sorted(passed),
+            "discovered": list(map(self._saved_form, self._discovered)),
+        }
         if not (self.left or self.may_grow):
             path = self._record
-            content = {"passed": sorted((self._passed | self._passed_before) & self.planned.keys())}
+            content = {"passed": sorted((passed | self._passed_before) & set(map(hide, self.planned)))}
+        patterns = self.patterns
+        if any(hide(pattern) != pattern for pattern in patterns or ()):
+            patterns = None  # the next campaign learns them again
         path.parent.mkdir(parents=True, exist_ok=True)
-        replace_durably(path, json.dumps({**content, "patterns": self.patterns}, indent=1).encode())
+        replace_durably(path, json.dumps({**content, "patterns": patterns}, indent=1).encode())
         if path != self.path:
             self.path.unlink(missing_ok=True)
+
+    def _saved_form(self, candidate: Candidate) -> list[object]:
+        """In the name of a call, `***` still matches. In that of a test it would not, so any test is then taken."""
+        hide = self._hide
+        tests = tuple(test for test in candidate.aim.tests if hide(test) == test)
+        aim = dataclasses.replace(candidate.aim, tests=tests, within=hide(candidate.aim.within))
+        return [
+            hide(format_schedule((candidate.turn,))),
+            candidate.kind,
+            hide(candidate.place),
+            dataclasses.astuple(aim),
+        ]
 
     @property
     def left(self) -> list[Candidate]:
@@ -182,7 +210,12 @@ class Agenda:
 
     def _plan(self, candidates: Iterable[Candidate], queue: deque[Candidate]) -> None:
         for candidate in candidates:
-            if str(candidate) in self._passed or str(candidate) in self._passed_before:
+            saved = self._hide(str(candidate))
+            if (
+                str(candidate) in self._passed
+                or saved in self._passed_earlier
+                or saved in self._passed_before
+            ):
                 self._tried.add(str(candidate))
             elif str(candidate) not in self.planned and not candidate.is_race:
                 queue.append(candidate)
@@ -196,7 +229,7 @@ class Agenda:
                 passed = set(content["passed"])
                 self.patterns = content["patterns"]
                 if path == self.path:
-                    self._passed = passed
+                    self._passed_earlier = passed
                     self._discovered = [
                         Candidate(schedule(text)[0], kind, place, Aim(tuple(tests), *rest))
                         for text, kind, place, (tests, *rest) in content["discovered"]

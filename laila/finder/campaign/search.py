@@ -87,16 +87,12 @@ class Campaign:
         self._options = options
         self._harness = harness or RuleHarness(lab, plan)
         self._resolved = plan.for_trial(lab.topology, lab.nodes)
-        name = file_name(*self._harness.names)
         lab.validate(self._resolved)
         if (options.copies or 1) > 1 and (lab.driver.borrowed or plan.client or plan.roles or plan.hooks):
             raise BadConfig(
                 "copies need nodes that the lab has started itself, and no client, role or hook from the test, since "
                 "those reach only the first copy"
             )
-        self._saved = SavedSchedules(lab.options.directory, name)
-        self._agenda = Agenda(lab.options.directory, name, options.part, only_changed=options.only_changed)
-        self._coverage = Coverage(self._agenda)
         self.failures = Failures(lab.topology.known_failures, lab.topology, only_damage=options.only_damage)
         self._lock = threading.Lock()
         """Guards the saved schedules, the agenda, the coverage and the failures while copies work."""
@@ -111,6 +107,7 @@ class Campaign:
         """Run the campaign, starting the nodes if necessary, and write its report. Raises Interrupted after that."""
         lab = self._lab
         lab.start_or_save_logs()
+        self._load_progress()
         # Each may build an image, which must not use up the time.
         for capability in (Packets, AddressChanges):
             unsupported_reason(lab.driver, capability)
@@ -234,6 +231,16 @@ class Campaign:
 
     def _has_time(self) -> bool:
         return not (self._ledger.limit.has_passed or self._copies.stopping.is_set())
+
+    def _load_progress(self) -> None:
+        """Read the files of earlier campaigns. Only a started lab knows all the passwords that they must not have."""
+        options = self._options
+        out = self._lab.options.directory
+        passwords = self._lab.driver.passwords
+        name = file_name(*self._harness.names, passwords)
+        self._saved = SavedSchedules(out, name, passwords)
+        self._agenda = Agenda(out, name, options.part, only_changed=options.only_changed, passwords=passwords)
+        self._coverage = Coverage(self._agenda)
 
     def _saved_schedules(self, candidates: Candidates) -> Iterator[tuple[Schedule, Aim]]:
         for text, _, test in (line.partition("\t") for line in self._saved.load()):

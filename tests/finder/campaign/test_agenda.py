@@ -9,15 +9,17 @@ from typing import Any
 import pytest
 
 from laila.errors import BadConfig, LabError
-from laila.finder.campaign.agenda import Agenda
+from laila.finder.campaign.agenda import Agenda, file_name
 from laila.finder.campaign.candidates import DOWN_AT_START, Candidate, Candidates
 from laila.finder.campaign.options import CampaignOptions
 from laila.finder.campaign.outcome import Aim
 from laila.finder.campaign.points import InjectionPoint, learn
+from laila.finder.campaign.saved_schedules import SavedSchedules
 from laila.lab.faults.schedule import schedule
 from laila.lab.remote.calls import Call
 from laila.lab.run.lab import LabController
 from laila.lab.run.plan import RunOptions
+from laila.lab.topology.passwords import Passwords
 from tests.support.tiny_labs import tiny
 
 KILLS = [Candidate(schedule(f"kill@n{number}")[0], "kill", f"n{number}") for number in range(9)]
@@ -27,6 +29,29 @@ def begun(out: Path, shard: tuple[int, int] = (1, 1)) -> Agenda:
     agenda = Agenda(out, "app", shard)
     agenda.begin(KILLS)
     return agenda
+
+
+def test_the_files_of_a_campaign_have_no_password_and_the_next_one_still_continues(tmp_path: Path) -> None:
+    passwords = Passwords({"A_TOKEN": "Tr0ub4dor-1", "B_TOKEN": "Tr0ub4dor-2"})
+    name = file_name("app", ["pytest --dsn postgresql://app:Tr0ub4dor-1@db"], passwords)
+
+    def fault(call: str) -> Candidate:
+        turn = schedule(f"drop-reply:call=GET_/{call}@api")[0]
+        return Candidate(turn, "drop-reply", f"GET /{call}", Aim((f"test[{call}]", "test")))
+
+    calls = [fault("a/Tr0ub4dor-1"), fault("b/Tr0ub4dor-1"), fault("b/Tr0ub4dor-2")]
+    first = Agenda(tmp_path, name, passwords=passwords)
+    first.patterns = ["GET /Tr0ub4dor-1/*"]
+    first.begin(calls)
+    first.add([fault("c/Tr0ub4dor-1")])
+    for candidate in calls[:2]:
+        first.finish(candidate, passed=True)
+    SavedSchedules(tmp_path, name, passwords).add("drop-reply:call=GET_/Tr0ub4dor-1@api\ttest[Tr0ub4dor-2]")
+    for file in tmp_path.glob("*/*"):
+        assert "Tr0ub4dor" not in file.name + file.read_text()
+    following = Agenda(tmp_path, name, passwords=passwords)
+    following.begin(calls)
+    assert following.left == [*calls[1:], replace(fault("c/***"), aim=Aim(("test",)))]
 
 
 def test_only_what_has_not_passed_in_the_last_complete_campaign_counts_as_changed(tmp_path: Path) -> None:
