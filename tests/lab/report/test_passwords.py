@@ -1,6 +1,7 @@
 """No password reaches a run's directory."""
 
 import base64
+import gzip
 import json
 import sys
 from dataclasses import replace
@@ -14,6 +15,7 @@ from laila.lab.history.record import History
 from laila.lab.topology.passwords import Passwords, in_secret_files
 from laila.promises.builtin_topologies import replicated
 from tests.support.labs import lab
+from tests.support.ports import free_port
 from tests.support.tiny_labs import tiny_toml
 
 PASSWORD = "Tr0ub4dor-3"  # noqa: S105  it is made up
@@ -144,11 +146,13 @@ def test_a_history_has_no_password_on_disk_or_in_memory(tmp_path):
         assert "*** is wrong" in text
 
 
+def content(file):
+    return gzip.decompress(file.read_bytes()) if file.suffix == ".gz" else file.read_bytes()
+
+
 def files_with(text):
     return [
-        file.name
-        for file in Path("lab-runs").rglob("*")
-        if file.is_file() and text.encode() in file.read_bytes()
+        file.name for file in Path("lab-runs").rglob("*") if file.is_file() and text.encode() in content(file)
     ]
 
 
@@ -175,6 +179,48 @@ def test_a_search_for_races_leaves_no_password(tmp_path, monkeypatch):
     lab("races", "--", sys.executable, "-c", program, f"postgresql://app:{PASSWORD}2@db/shop")
     assert {"command.log", "result.json"} <= set(files_with("denied ***"))
     assert not files_with(PASSWORD)
+
+
+@pytest.mark.real
+@pytest.mark.container
+def test_a_campaign_leaves_no_password_in_any_file_or_name(tmp_path, monkeypatch):
+    """The service repeats its command, and the test's call has a password in its path."""
+    monkeypatch.chdir(tmp_path)
+    port = free_port()
+    Path("site").mkdir()
+    Path(f"site/{PASSWORD}1").touch()
+    options = [
+        f"-p{PASSWORD}2",
+        "-u",
+        f"admin:{PASSWORD}3",
+        "--token",
+        "q7Z",
+        "-u",
+        "root",
+        "-pq8Z",
+        "-p8080",
+    ]
+    service = {
+        "image": replicated().image,
+        "init": True,
+        "healthcheck": {"disable": True},
+        "entrypoint": ["sh", "-c", 'echo "got $*"; exec python3 -m http.server -d /site 80', "sh", *options],
+        "environment": {"API_TOKEN": f"{PASSWORD}1"},
+        "volumes": ["./site:/site:ro"],
+        "ports": [f"127.0.0.1:{port}:80"],
+    }
+    Path("compose.yaml").write_text(json.dumps({"services": {"app": service}}))
+    Path("get.py").write_text(
+        "import sys, urllib.request\nprint(sys.argv)\n"
+        f"urllib.request.urlopen('http://127.0.0.1:{port}/{PASSWORD}1', timeout=5)"
+    )
+    command = [sys.executable, "get.py", f"redis://:{PASSWORD}4@db", "-u", "me:q9Z", f"{PASSWORD}1"]
+    lab("campaign", "compose.yaml", "--time", "5", "--settle", "0.1", "--shrink", "0", "--", *command)
+    assert files_with("got -p*** -u admin:*** --token *** -u root -p*** -p8080")
+    assert list(Path("lab-runs/campaign-progress").iterdir())
+    for password in (PASSWORD, "q7Z", "q8Z", "q9Z"):
+        assert not files_with(password)
+        assert not list(Path("lab-runs").rglob(f"*{password}*"))
 
 
 def test_a_recording_has_no_password(tmp_path):
