@@ -57,7 +57,7 @@ _OTHER_OPTION = r"""(?:
 )"""
 _IN_COMMAND = re.compile(
     rf"""(?x) {_IN_ADDRESS}
-    | (?<!\S) {_USER} (?!\d+:) [^\s:]*: (?! // | \d+/ ) (\S+)  # not a user and a group by number, and no address
+    | (?<!\S) {_USER} (?!\d+:) [^\s:=]*: (?! // | \d+/ ) (\S+)  # not a user and a group by number, and no address
     | (?i: \b(?:password|identified\ by)\ ' ([^']+) ' | \b(?:bearer|basic)\ ([\w.+/=~-]{{8,}}) )
     | (?i: ;\ ?pwd=([^;]+) | _auth=(?:[\w.-]+/)?(\S{{6,}})$ )  # ODBC; Neo4j
     | [\w.-]: ([^\s:]\S{{0,255}}) @(?:tcp|unix)\(                # MySQL in Go
@@ -102,16 +102,19 @@ class Passwords:
     def __init__(self, *settings: object) -> None:
         self._found: set[str] = set()
         self._open_words = {"true", "false", "none", "null"}
+        self._names: Sequence[str] = ()
+        """The names of the nodes. A password that is also one of them counts as weak."""
         self._strong: Sequence[str] = ()
         self._weak: Sequence[str] = ()
         self._places: dict[_Place, re.Pattern[str]] = {}
-        """Those of the weak passwords."""
+        """Those of the weak passwords, the longest first."""
         self.learn(*settings)
 
     @classmethod
     def of(cls, topology: Topology) -> Passwords:
         """Return the passwords of a topology and of this process's variables."""
         passwords = cls()
+        passwords._names = topology.all_names
         # Errors quote these commands, and any argument may be a password that does not look like one.
         for command in (*topology.hooks.values(), *topology.roles.values()):
             text = command if isinstance(command, str) else " ".join(command)
@@ -122,20 +125,27 @@ class Passwords:
 
     def learn(self, *settings: object) -> None:
         """Add the passwords of further settings."""
+        patterns = dict(self._places)  # other threads may be reading that
         for name, words in chain.from_iterable(_values("", data) for data in settings):
             places = [place for place in _in_value(name, words) if place.password.strip("\"'")]
-            weak = [place for place in places if any(map(_is_weak, _forms(place.password)))]
-            self._places = self._places | {place: place.pattern() for place in weak}  # other threads read it
+            weak = [place for place in places if any(map(self._is_weak, _forms(place.password)))]
+            patterns |= {place: place.pattern() for place in weak}
             found = {place.password for place in places}
             self._found |= found
             text = " ".join(words)
             for password in sorted(found, key=len, reverse=True):
                 text = re.sub(rf"{re.escape(password)}(?![^\W_])", " ", text)
             self._open_words.update(_WORD.findall(f"{name} {text}"))
+        self._places = dict(sorted(patterns.items(), key=lambda item: -len(item[0].password)))
         forms = {form for password in self._found for form in _forms(password) if len(form) >= _MIN_LENGTH}
         longest_first = sorted(forms, key=len, reverse=True)
-        self._strong = [form for form in longest_first if not _is_weak(form)]
-        self._weak = [form for form in longest_first if _is_weak(form) and form not in self._open_words]
+        self._strong = [form for form in longest_first if not self._is_weak(form)]
+        in_the_open = {*self._open_words, *self._names}
+        self._weak = [form for form in longest_first if self._is_weak(form) and form not in in_the_open]
+
+    def _is_weak(self, password: str) -> bool:
+        is_plain = re.fullmatch(r"[a-z]{,15}|[\d.]+", password) is not None
+        return len(password) < 8 or is_plain or password in self._names
 
     def may_be_in(self, text: str) -> bool:
         """Return False if `hide` would change nothing. This is much faster."""
@@ -252,7 +262,3 @@ def _forms(password: str) -> set[str]:
     forms = {password, password.strip("\"'"), unquote(password)}
     forms |= {quote(form, safe="", errors="replace") for form in forms}
     return forms | {json.dumps(form)[1:-1] for form in forms}
-
-
-def _is_weak(password: str) -> bool:
-    return len(password) < 8 or re.fullmatch(r"[a-z]{,15}|[\d.]+", password) is not None

@@ -16,7 +16,7 @@ from laila.lab.topology.passwords import Passwords, in_secret_files
 from laila.promises.builtin_topologies import replicated
 from tests.support.labs import lab
 from tests.support.ports import free_port
-from tests.support.tiny_labs import tiny_toml
+from tests.support.tiny_labs import tiny, tiny_toml
 
 PASSWORD = "Tr0ub4dor-3"  # noqa: S105  it is made up
 
@@ -111,6 +111,7 @@ def test_a_short_password_of_a_variable_is_hidden_behind_its_name():
         "-u app -p127.0.0.1:8080:80/tcp",
         "-pno:cacheprovider -pprof-address -pidFile=app.pid -p/var/run -pR -print0",
         "-u redis://cache:6379 -p 6379",
+        "-url=localhost:8080",
         "-u app.py -progress",
     ],
 )
@@ -133,6 +134,12 @@ def test_a_weak_password_changes_no_name_and_no_part_of_a_word():
     passwords = Passwords({"PASSWORD": "read"}, {"POSTGRES_PASSWORD": "shop", "POSTGRES_USER": "shop"})
     record = {"op": "read", "error": "read is wrong, and shop is not ready"}
     assert passwords.hide_in(record) == {"op": "read", "error": "*** is wrong, and shop is not ready"}
+
+
+def test_a_password_that_is_the_name_of_a_node_leaves_that_name():
+    node = replace(tiny().nodes[0], name="shop-db-1", environment={"DB_PASS": "shop-db-1"})
+    passwords = Passwords.of(replace(tiny(), nodes=(node,)))
+    assert passwords.hide("shop-db-1 has DB_PASS=shop-db-1") == "shop-db-1 has DB_PASS=***"
 
 
 def test_a_history_has_no_password_on_disk_or_in_memory(tmp_path):
