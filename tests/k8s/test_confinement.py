@@ -5,12 +5,14 @@ from __future__ import annotations
 import json
 import secrets
 import subprocess
+from contextlib import closing
 
 import pytest
 
 from laila.errors import BadConfig, LabError
 from laila.lab.drivers import confinement
-from laila.lab.drivers.kubernetes.egress_policies import enforcement
+from laila.lab.drivers.kubernetes.cluster import Cluster
+from laila.lab.drivers.kubernetes.egress_policies import cluster_rights, enforcement
 from laila.lab.drivers.kubernetes.egress_policies.policies import EgressPolicies
 from laila.lab.run.lab import LabController
 from laila.lab.run.plan import Plan, RunOptions, plan_check
@@ -242,6 +244,17 @@ def test_nothing_is_installed_that_could_change_the_rest_of_the_cluster(tmp_path
         "rolebinding/older of the cluster lets the copy change other namespaces",
     ):
         assert way in str(refusal.value)
+
+
+def test_a_user_who_may_not_list_bindings_cannot_open_the_api_server_unawares(tmp_path, outside):
+    kubectl("create", "serviceaccount", "-n", outside, "nobody")
+    config = json.loads(kubectl("config", "view", "--minify", "--flatten", "-o", "json"))
+    config["users"][0]["user"] = {"token": kubectl("create", "token", "-n", outside, "nobody").strip()}
+    (tmp_path / "kubeconfig").write_text(json.dumps(config))
+    bound = workload("web", serviceAccountName="reader") + account("reader")
+    with closing(Cluster(kubeconfig=str(tmp_path / "kubeconfig"))) as cluster:
+        assert cluster_rights.ways_out(cluster, "copy", workload("web")) == {}
+        assert "may not list" in cluster_rights.ways_out(cluster, "copy", bound)["serviceaccount/reader"]
 
 
 @pytest.mark.parametrize("source", ["manifests", "chart"])

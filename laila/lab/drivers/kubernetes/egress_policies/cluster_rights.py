@@ -23,6 +23,8 @@ def ways_out(cluster: Cluster, namespace: str, objects: Sequence[Object]) -> dic
     if not accounts:
         return {}
     if reason := cluster.denied(_PERMISSIONS):
+        if not api_access.clients(objects, namespace, lambda _: False):
+            return {}  # the policies keep all pods from the API server
         way = f"has a token in a pod, and the lab cannot tell what it allows ({reason})"
         return {f"serviceaccount/{account}": way for account in accounts}
     rbac = cluster.client.RbacAuthorizationV1Api(cluster.api)
