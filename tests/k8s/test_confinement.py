@@ -18,6 +18,7 @@ from laila.lab.run.lab import LabController
 from laila.lab.run.plan import Plan, RunOptions, plan_check
 from laila.promises.topologies import load
 from tests.k8s.drills.release import IMAGE
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.xdist_group("confinement")
 SERVE = ["python3", "-um", "http.server", "8000"]
@@ -160,7 +161,8 @@ def test_a_workload_that_needs_the_outside_is_not_called_broken(tmp_path, outsid
 
 def test_no_name_server_but_the_clusters_is_reached_and_the_attempt_is_listed(tmp_path, outside):
     zone = address_of(outside, "zone")
-    kubectl("exec", "-n", outside, "deployment/mock", "--", "python3", "-c", DIAL, zone, "53", "20")
+    dial = ["kubectl", "exec", "-n", outside, "deployment/mock", "--", "python3", "-c", DIAL, zone, "53", "5"]
+    wait_until(lambda: subprocess.run(dial, check=False).returncode == 0, "the Service to lead to its pod")
     # It also waits for a Service of the copy that drops everything, which is not the lab's doing.
     program = f"""
 import http.server, socket
