@@ -183,7 +183,8 @@ http.server.test(http.server.SimpleHTTPRequestHandler, port=8000)
 
 def test_a_workload_that_needs_an_address_which_no_setting_shows_is_not_called_broken(tmp_path, outside):
     bucket = address_of(outside, "bucket")
-    container = {"name": "upload", "image": IMAGE, "command": ["python3", "-c", DIAL, bucket, "80", "8"]}
+    late = f"import time; time.sleep(5); {DIAL}"  # by then, the nodes are up
+    container = {"name": "upload", "image": IMAGE, "command": ["python3", "-c", late, bucket, "80", "8"]}
     spec = {"backoffLimit": 0, "template": {"spec": {"restartPolicy": "Never", "containers": [container]}}}
     upload = {"apiVersion": "batch/v1", "kind": "Job", "metadata": {"name": "upload"}, "spec": spec}
     shape, plan = plan_check(topology(tmp_path, [*workload("web"), upload]), Plan(trial=False))

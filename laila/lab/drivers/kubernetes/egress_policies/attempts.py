@@ -1,8 +1,8 @@
 """Lists the outside addresses that pods try to reach. A cluster reports no drops, so the lab looks at their sockets.
 
 A dropped connection stays in the state SYN_SENT until its client gives up, and the kernel lists it in /proc/net. The
-lab reads that with `cat` in the pod: every second in the pods that have not come up yet, and in all when it is asked.
-So it misses an attempt that ends between two looks, and those of an image without `cat`.
+lab reads that with `cat` in the pod: every second in Jobs and in pods that have not come up yet, and in all when it is
+asked. So it misses an attempt that ends between two looks, and those of an image without `cat`.
 """
 
 from __future__ import annotations
@@ -62,12 +62,15 @@ class Attempts:
             pass
 
     def _follow_start(self) -> None:
-        """This ends with the start, so that no fault meets a program of the lab in a node."""
+        """Once the nodes are up they are left alone, so that no fault meets a program of the lab. A Job may go on."""
+        topology = self._driver.topology
+        spared: set[str] = set()
         while not self._closed.wait(_INTERVAL):
             with contextlib.suppress(LabError):
-                if all(pod_status.is_ready(self._pods.find(name)) for name in self._driver.topology.names):
-                    return
-                self._look_at(list(filter(_is_starting, self._users_pods())))
+                if all(pod_status.is_ready(self._pods.find(name)) for name in topology.names):
+                    spared = {node.workload for node in topology.nodes}
+                starting = filter(_is_starting, self._users_pods())
+                self._look_at([pod for pod in starting if workload_of(pod) not in spared])
 
     def _users_pods(self) -> list[Any]:
         return [pod for pod in self._pods.all() if self._own_label not in (pod.metadata.labels or {})]
