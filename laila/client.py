@@ -25,7 +25,8 @@ from laila.connection.retrying_table import MAX_OUTAGE, RetryingTable
 from laila.connection.sessions import NodesSession, Session
 from laila.coordination.application_table import table_of
 from laila.errors import BadConfig, BadValue, Closed, UnknownPeer
-from laila.peering.verbs.call_future import CallFuture, at_exit_once, log_unread_failures
+from laila.peering.link_future import log_unread_failures
+from laila.peering.verbs.call_future import CallFuture
 from laila.peering.verbs.memory_api import MemoryApi
 from laila.peering.verbs.versioned_calls import VersionedFuture
 from laila.pools.base import Pool
@@ -33,6 +34,7 @@ from laila.pools.schemes import server_kind
 from laila.replication.addresses import DEFAULT_POOL, NodesAddress, is_node
 from laila.system.closable import Closable
 from laila.system.display.prompt import Facts
+from laila.system.exits import at_exit_once
 from laila.system.forks import PerProcess, connected, unlocked_in_child
 from laila.system.identity import client_identity
 from laila.system.keyring import Keyring, Secret, cluster_keyring

@@ -187,7 +187,7 @@ def _open_nodes(arguments: argparse.Namespace, *, restoring: bool) -> Iterator[t
     address = NodesAddress.parse(store, DEFAULT_POOL)
     trust, secret = credentials(arguments, [store], restoring=restoring)
     with command_policy(arguments) as policy:
-        pool = pools_at(address, secret, policy, arguments.timeout).get(address.name)
+        pool = pools_at(address, secret, policy.communication, arguments.timeout).get(address.name)
     if pool is None:
         with _open_replicas(arguments, restoring=restoring) as opened:
             yield opened

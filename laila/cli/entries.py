@@ -30,7 +30,7 @@ from laila.codec import Buffer, Encoded, msgpack_head, nbytes_of
 from laila.codec.decoder import BYTEARRAY_BUFFER, BYTES_BUFFER
 from laila.errors import BadConfig, DeadlineExceeded, LailaError, Unreachable
 from laila.peering.limits import memory
-from laila.peering.verbs.call_future import LinkFuture
+from laila.peering.link_future import LinkFuture
 from laila.pools import EntryKey
 from laila.pools.entries import (
     MAX_HEAD,

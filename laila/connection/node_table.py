@@ -13,8 +13,8 @@ from laila.coordination.lock_queue import NAMED_LOCKS, LockAnswers, LockCall, Re
 from laila.coordination.table import StoredRow, Table, TableInfo, Waiters
 from laila.errors import BadConfig, LailaError, PeerLost, StorageError
 from laila.peering.futures import Future
-from laila.peering.policy import Policy, local
-from laila.peering.verbs.call_future import LinkFuture
+from laila.peering.link_future import LinkFuture
+from laila.peering.owners import NetworkOwner, network_of
 from laila.peering.verbs.lock_operations import lock_request
 from laila.peering.verbs.long_poll import MAX_HOLD
 from laila.peering.verbs.table_operations import MAX_KEYS, TABLE_SERVICE, TableRequest
@@ -54,7 +54,9 @@ class NodeTable(Table):
         self._on_close: Callable[[], None] = lambda: None
 
     @classmethod
-    def open(cls, address: NodesAddress, secret: Secret | None, policy: Policy | None = None) -> NodeTable:
+    def open(
+        cls, address: NodesAddress, secret: Secret | None, policy: NetworkOwner | None = None
+    ) -> NodeTable:
         """Return a table that keeps its own links, from its first call on. A forked child uses its own policy."""
 
         last: PoolNodes | None = None
@@ -62,10 +64,10 @@ class NodeTable(Table):
         def connect(*, is_forked: bool) -> PoolNodes:
             nonlocal last
             known = None if last is None else last.view
-            last = PoolNodes(address, secret, local() if is_forked else own_policy, nodes, known=known)
+            last = PoolNodes(address, secret, network_of(None) if is_forked else network, nodes, known=known)
             return last
 
-        own_policy = policy or local()
+        network = network_of(policy)
         nodes: PerProcess[PoolNodes] = PerProcess(connect)
         table = cls(address, nodes)
         table._on_close = nodes.close

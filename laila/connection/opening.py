@@ -22,7 +22,7 @@ from laila.system.servers.server_address import split
 if TYPE_CHECKING:
     from laila.connection.retrying_table import RetryingTable
     from laila.coordination.table import Table, TableInfo
-    from laila.peering.policy import Policy
+    from laila.peering.owners import NetworkOwner
     from laila.pools.base import Pool
     from laila.system.identity import Identity
 
@@ -86,7 +86,7 @@ def directory_of(storage: Storage, locks: object = None) -> Path | None:
 def open_table(
     storage: Storage,
     secret: Secret | None = None,
-    policy: Policy | None = None,
+    policy: NetworkOwner | None = None,
     *,
     lazily: bool = False,
     create: bool = True,

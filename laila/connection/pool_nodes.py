@@ -49,8 +49,8 @@ from laila.errors import (
     Unreachable,
 )
 from laila.peering.futures import Future
-from laila.peering.peer import Peer
-from laila.peering.policy import Policy
+from laila.peering.network import Network
+from laila.peering.remote_nodes import LinkedNode
 from laila.peering.transport.link import Link
 from laila.peering.verbs.table_operations import TABLE_SERVICE, PoolOffer, TableRequest
 from laila.pools.backend import is_transient
@@ -107,7 +107,9 @@ class _Question(Generic[T]):
     def is_unanswered(self) -> bool:
         return self.answer is None and self.error is None
 
-    def ask(self, peer: Peer, request: TableRequest, max_age: float, on_end: Callable[[], None]) -> None:
+    def ask(
+        self, peer: LinkedNode, request: TableRequest, max_age: float, on_end: Callable[[], None]
+    ) -> None:
         """Send the request, unless it is under way or its last outcome is younger than `max_age`."""
         if self.error is not None:
             max_age = min(max_age, SURVEY_INTERVAL / 2)
@@ -140,7 +142,7 @@ class Node:
     """One run of a connected node. `is_listed` says whether the address itself leads to it."""
 
     address: str
-    peer: Peer
+    peer: LinkedNode
     instance: str
     is_listed: bool = False
     offer: _Question[PoolOffer] = field(default_factory=lambda: _Question(PoolOffer))
@@ -228,19 +230,19 @@ def _hash(text: str) -> bytes:
 class PoolNodes:
     """Keeps the links to the nodes of a pool. Thread-safe. It closes by itself once `owner` has been freed.
 
-    `known` is a view of the same address, whose nodes are dialed too. With `owns_policy`, the policy is closed once the
-    owner has been freed. Raises BadConfig.
+    `known` is a view of the same address, whose nodes are dialed too. With `owns_network`, the network is stopped once
+    the owner has been freed. Raises BadConfig.
     """
 
     def __init__(
         self,
         address: NodesAddress,
         secret: Secret | None,
-        policy: Policy,
+        network: Network[Any],
         owner: object,
         *,
         known: View | None = None,
-        owns_policy: bool = False,
+        owns_network: bool = False,
     ) -> None:
         address.require_ports()
         self.address = replace(address, application="")
@@ -248,11 +250,11 @@ class PoolNodes:
         self.view = View(StillConnecting(f"no node of {self.address} has answered yet"))
         self._listed = sorted(set(address.members()))
         self._secret = secret
-        self._policy = policy
+        self._network = network
         self._owner = weakref.ref(owner)
-        self._owns_policy = owns_policy
+        self._owns_network = owns_network
         self._creates = False
-        self._links = Links(policy, secret)
+        self._links = Links(network, secret)
         self._salt = os.urandom(8).hex()  # clients spread over the nodes
         self._changed = threading.Condition()
         self._closed = False
@@ -280,7 +282,7 @@ class PoolNodes:
             self.view = self.view._replace(info=known.info)
             self._places = {node.place for node in known.nodes}
             self._named = {node.address: (node.peer.global_id, SYSTEM.now()) for node in known.nodes}
-        self._links.communication.events.observers.add(self._survey_soon)
+        self._network.events.observers.add(self._survey_soon)
         self._survey_soon()
 
     def require(self, *, create: bool = False, compared: bool = False) -> View:
@@ -361,7 +363,7 @@ class PoolNodes:
             self._closed = True
             self._cancel_timer()
             self._publish(View(Closed(f"the connection to {self.address} was closed"), is_compared=True))
-        self._links.communication.events.observers.discard(self._survey_soon)
+        self._network.events.observers.discard(self._survey_soon)
         self._close_replicas()
         self._links.close()
 
@@ -381,10 +383,10 @@ class PoolNodes:
 
     def _survey(self) -> None:
         self._is_due = False
-        if not self._closed and (self._owner() is None or self._policy._closed):
+        if not self._closed and (self._owner() is None or self._network.stop_reason):
             self.close()
-            if self._owns_policy:  # closing it waits for its links, which the timers' thread must not
-                threading.Thread(target=self._policy.close, name="laila-close", daemon=True).start()
+            if self._owns_network:  # closing it waits for its links, which the timers' thread must not
+                threading.Thread(target=self._network.stop, name="laila-close", daemon=True).start()
         with self._changed:
             if self._closed:
                 return
@@ -605,8 +607,8 @@ class PoolNodes:
             return
         if self._replicas is None:
             listed = replace(self.address, name=replica).members()
-            self._replicas = RemoteTransport(sorted(set(listed)), self._policy, self._secret)
-            self._client = Client(self._replicas, min(_ROW_TIMEOUT, self._policy.limits.request_timeout))
+            self._replicas = RemoteTransport(sorted(set(listed)), self._network, self._secret)
+            self._client = Client(self._replicas, min(_ROW_TIMEOUT, self._network.limits.request_timeout))
         unlisted = None if serving[0].is_listed else node_address(split_node(serving[0].address)[0], replica)
         self._replicas.follow(store, unlisted)
         now = SYSTEM.now()

@@ -16,14 +16,15 @@ from laila.connection.failover import Failover
 from laila.connection.pool_nodes import PoolNodes, View
 from laila.connection.retrying_table import Outage, retry_pauses
 from laila.errors import LailaError
-from laila.peering.communication import drain_timeout
 from laila.peering.limits import client_limits
-from laila.peering.peer import CallRequest, request_of, versioned_request_of
+from laila.peering.link_future import left_to_parent
+from laila.peering.network import drain_timeout
 from laila.peering.policy import Policy
 from laila.peering.transport.link import Link
-from laila.peering.verbs.call_future import CallFuture, left_to_parent
+from laila.peering.verbs.call_future import CallFuture
 from laila.peering.verbs.pool_operations import perform
 from laila.peering.verbs.replaced_fields import ReplacedEntries
+from laila.peering.verbs.requests import CallRequest, request_of, versioned_request_of
 from laila.peering.verbs.versioned_calls import VersionedFuture
 from laila.peering.verbs.versioned_operations import VersionedOperation
 from laila.peering.wire.messages import WRITES, Opcode, pack_call
@@ -127,7 +128,7 @@ class NodesSession(Session):
         communication = self._policy.communication
         communication.act_for(principal)
         reactor = communication.reactor
-        self.nodes = PoolNodes(address, keyring, self._policy, self, known=known, owns_policy=True)
+        self.nodes = PoolNodes(address, keyring, communication, self, known=known, owns_network=True)
         self._address = address
         self._pool_name = f"{address.name}/{address.application}".removesuffix("/")
         self._timeout = timeout

@@ -25,8 +25,8 @@ from laila.node.replicas import ReplicaConfig, check_pools
 from laila.node.replicas import replicas as read_replicas
 from laila.node.settings import InvalidSetting, ListenAddress, PeerSource, nearest
 from laila.peering.access_rules import PEER_LIST, RELAY, SERVICE_PREFIX, AccessRules
+from laila.peering.callers import REPLICA_SERVICE
 from laila.peering.limits import Limits
-from laila.peering.services import REPLICA_SERVICE
 from laila.pools.pool_registry import ALPHA
 from laila.system.files.paths import local_path
 from laila.system.files.text_files import read_text

@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Any
 from laila.errors import BadConfig, LailaError, UnknownService
 from laila.node.pools import PoolConfig
 from laila.node.settings import ListenAddress, checked_name, distinct, kind_of, named, path
-from laila.peering.services import REPLICA_SERVICE
+from laila.peering.callers import REPLICA_SERVICE
 from laila.replication import timeouts
 from laila.replication.addresses import OWN, node_address
 from laila.replication.states import BEHIND, BLANK, OK, REBUILDING, UNREACHABLE
@@ -112,14 +112,18 @@ class ServedReplica:
         self.name = config.name
         self.path = config.path.absolute()
         self.service = ReplicaService(
-            self.path, policy, secret, node_address(advertise, self.name) if advertise else ""
+            self.path,
+            policy.communication,
+            policy.communication.access,
+            secret,
+            node_address(advertise, self.name) if advertise else "",
         )
         self.service.creation_refusal = "its node is still starting"
         self.service.start()
         policy.services.offer_inline(REPLICA_SERVICE + self.name, self.service)
         policy.services.guards[REPLICA_SERVICE + self.name] = self.service.guard
         # A peer should get QuorumLost rather than a timeout, even if its call first had to wait for a worker.
-        self._transport = RemoteTransport([OWN], policy, secret, self.service)
+        self._transport = RemoteTransport([OWN], policy.communication, secret, self.service)
         self.client = Client(self._transport, policy.limits.request_timeout / 6)
         self.admin = Admin(self.client)
         self.initial_members: Callable[[], Sequence[ListenAddress]] | None = None
@@ -268,7 +272,7 @@ class ServedReplica:
 
         unanswered = discovery.unresolved_reasons()
         for dialer in discovery.dialers():
-            peer = self.service.links.communication.peers.get(dialer.peer_id)
+            peer = self.service.links.network.peers.get(dialer.peer_id)
             try:
                 if peer is None or not peer.connected:
                     unanswered.append(f"{dialer.address} does not answer")

@@ -24,8 +24,8 @@ from dataclasses import dataclass
 from functools import lru_cache
 
 from laila.errors import AccessDenied, BadConfig
+from laila.peering.callers import Caller
 from laila.pools.ids import has_name, is_node_id
-from laila.system.keyring import Role
 
 SERVICE_PREFIX = "service:"
 PEER_LIST = "service:peers"
@@ -36,32 +36,6 @@ _CACHE_SIZE = 4096
 """The maximum number of cached access decisions."""
 _LIKE_AN_ID = re.compile(r"(?i)[0-9a-f]{8}(-[0-9a-f]*)*|[0-9a-f]{16,}|.?\w{7,9}(-\w{3,5}){3}-\w{8,14}.?")
 """An id that is cut short or mistyped. A `deny` would take it for a name, which no peer has."""
-
-
-@dataclass(frozen=True, slots=True)
-class Caller:
-    """The calling node. For a relayed call, `origin` is the original caller's id and name; rules apply to both."""
-
-    node_id: str
-    name: str
-    origin: tuple[str, str] | None = None
-    role: Role = Role.NODE
-    """For a relayed call, the lower of the relay's role and the original caller's."""
-    principal: str = ""
-    """The id to which the rules apply: that of the key for which the caller acts, or else `node_id`."""
-
-    @property
-    def parties(self) -> list[tuple[str, str]]:
-        """The id and the name of each node that the rules must allow."""
-        own = self.principal or self.node_id, self.name
-        return [own] if self.origin is None else [own, self.origin]
-
-    def require(self, role: Role, action: str) -> None:
-        """Raise AccessDenied unless the caller has at least this role. `action` is a phrase like "change members"."""
-        if self.role < role:
-            held = "read-only" if self.role is Role.READ else "read-write"
-            needed = "the cluster's secret" if role is Role.NODE else "the read-write credential"
-            raise AccessDenied(f"a {held} credential may not {action}; connect with {needed}")
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,9 +12,9 @@ from functools import partial
 from typing import Protocol
 
 from laila.errors import Closed, LailaError, SelfPeer, Unreachable
+from laila.peering.events import Events
 from laila.peering.futures import Future
 from laila.peering.limits import Limits
-from laila.peering.peer import Events
 from laila.peering.transport.link import Link
 from laila.peering.transport.multiplexer import LinkState
 from laila.peering.transport.reactor import Reactor

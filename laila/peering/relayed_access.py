@@ -11,7 +11,8 @@ from collections.abc import Sequence
 
 from laila.codec import Buffer
 from laila.errors import UnknownPool
-from laila.peering.access_rules import AccessRules, Caller
+from laila.peering.access_rules import AccessRules
+from laila.peering.callers import Caller
 from laila.peering.services import Services
 from laila.peering.verbs.table_operations import TABLE_SERVICE, TableRequest
 from laila.peering.verbs.versioned_operations import SERVICE, VersionedRequest

@@ -19,7 +19,7 @@ import hashlib
 import os
 import struct
 import zlib
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any, BinaryIO, cast
 
@@ -29,6 +29,7 @@ from laila.pools.backend import PEEK, Peek
 from laila.system import buffers
 from laila.system.files.durable_files import fdatasync, open_directory, start_writing, write_all
 from laila.system.files.extents import Extent, pieces_of
+from laila.system.files.record_layout import ALIGNMENT, FIXED, buffer_positions
 
 MAX_STEM = 128
 """Longest encoded file name; for longer keys the name is a hash."""
@@ -37,12 +38,10 @@ HASHED_SUFFIX = ".long"
 
 _MAGIC = b"LAILAREC"
 _FORMAT = 1
-_FIXED = struct.Struct("<8sHHIIIQ")
 _START = struct.Struct("<8sHHI")
 _CHECKED_FROM = _START.size  # the checksum covers what follows it
-PREFIX_BYTES = _FIXED.size
+PREFIX_BYTES = FIXED.size
 """The first bytes of a file, which have its checksum and so change with its content."""
-_ALIGNMENT = 64
 _WRITEBACK_STEP = 4 << 20
 _SYNC_STEP = 64 << 20
 """Bytes that are written between two syncs.
@@ -69,7 +68,7 @@ def pack(key: bytes, record: Encoded, *, crc: bool = True) -> list[bytes | memor
     is_large = len(record.head) >= buffers.MAP_FROM
     pieces: list[bytes | memoryview] = [front, record.head] if is_large else [front + record.head]
     for view in views:
-        padding = -position % _ALIGNMENT
+        padding = -position % ALIGNMENT
         pieces += [bytes(padding), view] if view.nbytes else [bytes(padding)]
         position += padding + view.nbytes
     return [_START.pack(_MAGIC, _FORMAT, 0, _crc(pieces) if crc else 0), *pieces]
@@ -78,7 +77,7 @@ def pack(key: bytes, record: Encoded, *, crc: bool = True) -> list[bytes | memor
 @functools.lru_cache(maxsize=4096)
 def bare_prefix(size: int) -> bytes:
     """Return how a record of this size begins if it has no buffers, key and checksum. One that does so is valid."""
-    return _FIXED.pack(_MAGIC, _FORMAT, 0, 0, 0, 0, max(0, size - _FIXED.size))
+    return FIXED.pack(_MAGIC, _FORMAT, 0, 0, 0, 0, max(0, size - FIXED.size))
 
 
 def _crc(pieces: Iterable[Buffer]) -> int:
@@ -110,19 +109,8 @@ def packed_size(key: bytes, record: Encoded) -> int:
     """Return the size of a record's file, without reading its buffers."""
     sizes = [*map(nbytes_of, record.buffers)]
     if not sizes:
-        return _FIXED.size + len(key) + len(record.head)
+        return FIXED.size + len(key) + len(record.head)
     return buffer_positions(key, len(record.head), sizes)[-1] + sizes[-1]
-
-
-def buffer_positions(key: bytes, head_size: int, sizes: Sequence[int]) -> list[int]:
-    """Return where buffers of these sizes begin in a record's file."""
-    positions = []
-    position = _FIXED.size + 8 * len(sizes) + len(key) + head_size
-    for size in sizes:
-        position += -position % _ALIGNMENT
-        positions.append(position)
-        position += size
-    return positions
 
 
 def unpack(data: Buffer | Extent, key: bytes, path: Path | str, *, crc: bool = True) -> Encoded:
@@ -130,14 +118,14 @@ def unpack(data: Buffer | Extent, key: bytes, path: Path | str, *, crc: bool = T
     view: memoryview | Extent
     if isinstance(data, Extent):
         view = data
-        front = memoryview(bytes(data[: _FIXED.size]))
+        front = memoryview(bytes(data[: FIXED.size]))
     else:
         view = memoryview(data)
         front = view
         buffers.count_small(len(view))
-    if len(view) < _FIXED.size:
+    if len(view) < FIXED.size:
         raise Corrupt(f"{path} is damaged: {len(view)} bytes are too few for an entry")
-    magic, version, zero, checksum, key_length, count, head_length = _FIXED.unpack_from(front)
+    magic, version, zero, checksum, key_length, count, head_length = FIXED.unpack_from(front)
     if magic != _MAGIC:
         raise Corrupt(f"{path} is damaged, or is not a laila entry: it does not begin with {_MAGIC!r}")
     if version != _FORMAT or zero:
@@ -146,7 +134,7 @@ def unpack(data: Buffer | Extent, key: bytes, path: Path | str, *, crc: bool = T
         raise Corrupt(
             f"{path} is damaged: its checksum is wrong; restore it from a replica and delete this file"
         )
-    position = _FIXED.size + 8 * count
+    position = FIXED.size + 8 * count
     if position > len(view):
         raise Corrupt(f"{path} is damaged: it announces {count} buffers")
     if view is not front:  # only now, because damaged lengths could ask for any amount of memory
@@ -158,8 +146,8 @@ def unpack(data: Buffer | Extent, key: bytes, path: Path | str, *, crc: bool = T
     head = bytes(view[position : position + head_length])
     position += head_length
     parts: list[Any] = []
-    for length in struct.unpack_from(f"<{count}Q", front, _FIXED.size) if count else ():
-        position += -position % _ALIGNMENT
+    for length in struct.unpack_from(f"<{count}Q", front, FIXED.size) if count else ():
+        position += -position % ALIGNMENT
         parts.append(view[position : position + length])
         position += length
     if position != len(view):
@@ -170,21 +158,21 @@ def unpack(data: Buffer | Extent, key: bytes, path: Path | str, *, crc: bool = T
 def packed_key(data: Buffer, path: Path | str) -> bytes:
     """Return the key in a file's content. Raises Corrupt, which names `path`."""
     view = memoryview(data)
-    key_length, count = _FIXED.unpack_from(view)[4:6] if len(view) >= _FIXED.size else (0, 0)
-    key = bytes(view[_FIXED.size + 8 * count :][:key_length])
+    key_length, count = FIXED.unpack_from(view)[4:6] if len(view) >= FIXED.size else (0, 0)
+    key = bytes(view[FIXED.size + 8 * count :][:key_length])
     unpack(view, key, path)
     return key
 
 
 def _peek(beginning: bytes) -> Peek:
     """Return as much of the head as a file's beginning contains, and the record's size. The head may be empty."""
-    if len(beginning) < _FIXED.size:
+    if len(beginning) < FIXED.size:
         return b"", 0
-    magic, version, _, _, key_length, count, head_length = _FIXED.unpack_from(beginning)
-    start = _FIXED.size + 8 * count + key_length
+    magic, version, _, _, key_length, count, head_length = FIXED.unpack_from(beginning)
+    start = FIXED.size + 8 * count + key_length
     if magic != _MAGIC or version != _FORMAT or start > len(beginning):
         return b"", 0
-    size = head_length + sum(struct.unpack_from(f"<{count}Q", beginning, _FIXED.size))
+    size = head_length + sum(struct.unpack_from(f"<{count}Q", beginning, FIXED.size))
     return (beginning[start : start + head_length], size) if size < 1 << 63 else (b"", 0)
 
 
@@ -194,7 +182,7 @@ def peek_many(read: Callable[[list[bytes], int], list[bytes | None]], keys: list
     for key, beginning in zip(keys, read(keys, PEEK), strict=True):
         if beginning is not None and len(beginning) == PEEK:
             # The key and the lengths of the buffers come first, and a model's weights are hundreds of buffers.
-            front = 8 * _FIXED.unpack_from(beginning)[5] + len(key)
+            front = 8 * FIXED.unpack_from(beginning)[5] + len(key)
             if PEEK // 2 < front < buffers.MAP_FROM:
                 [beginning] = read([key], front + PEEK)
         peeks.append(None if beginning is None else _peek(beginning))
@@ -260,9 +248,9 @@ def decode_file_name(name: str, longest: int = MAX_STEM) -> str | None:
 
 def key_in(file: BinaryIO, name: str, path: Path | str, longest: int = MAX_STEM) -> str:
     """Return the key in a file whose name is the key's hash, and so verifies it. Raises Corrupt, which names `path`."""
-    fixed = file.read(_FIXED.size)
-    if len(fixed) == _FIXED.size:
-        key_length, count = _FIXED.unpack(fixed)[4:6]
+    fixed = file.read(FIXED.size)
+    if len(fixed) == FIXED.size:
+        key_length, count = FIXED.unpack(fixed)[4:6]
         file.seek(8 * count, os.SEEK_CUR)
         key = file.read(key_length)
         if file_name(key, longest) == name:

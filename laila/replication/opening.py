@@ -10,7 +10,7 @@ import time
 from collections.abc import Iterator
 
 from laila.errors import BadConfig, Closed, LailaError, MixedReplicas, NotLeader, QuorumLost, UnknownService
-from laila.peering.policy import Policy, local
+from laila.peering.owners import NetworkOwner, network_of
 from laila.replication import timeouts
 from laila.replication.addresses import Replicas, addresses_of, is_node, replicas_command
 from laila.replication.admin import Admin
@@ -27,7 +27,7 @@ def open_client(
     replicas: Replicas,
     *,
     secret: Secret | None = None,
-    policy: Policy | None = None,
+    policy: NetworkOwner | None = None,
     timeout: float | None = None,
     create: bool = False,
 ) -> Client:
@@ -37,7 +37,7 @@ def open_client(
         raise BadConfig(f"timeout must be a positive number of seconds, not {timeout!r}")
     addresses = addresses_of(replicas)
     if is_node(addresses[0]):
-        return Client(RemoteTransport(addresses, policy or local(), secret), timeout)
+        return Client(RemoteTransport(addresses, network_of(policy), secret), timeout)
     return Client(LocalTransport(addresses, timeout, create=create), timeout)
 
 
@@ -156,7 +156,7 @@ class ForkSafeClient:
         self,
         replicas: Replicas | Client,
         secret: Secret | None,
-        policy: Policy | None,
+        policy: NetworkOwner | None,
         timeout: float | None,
     ) -> None:
         self._lock = unlocked_in_child(threading.Lock())
@@ -189,7 +189,7 @@ class ForkSafeClient:
             self._client.subscriptions.close()
         self.closed = True
 
-    def _open(self, policy: Policy | None, *, create: bool, store: str = "") -> None:
+    def _open(self, policy: NetworkOwner | None, *, create: bool, store: str = "") -> None:
         """Open the client. A forked child gives the `store` of its parent, and takes no other."""
         replicas, secret, timeout = self._arguments
         client = open_client(replicas, secret=secret, policy=policy, timeout=timeout, create=create)

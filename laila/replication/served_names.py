@@ -10,11 +10,11 @@ from __future__ import annotations
 import contextlib
 import time
 from dataclasses import replace
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from laila.errors import BadConfig, LailaError, Unreachable
-from laila.peering.peer import Peer
-from laila.peering.policy import Policy
+from laila.peering.network import Network
+from laila.peering.remote_nodes import LinkedNode
 from laila.replication import timeouts
 from laila.replication.addresses import NodesAddress
 from laila.replication.links import Links
@@ -28,17 +28,17 @@ class ServedPool(NamedTuple):
     replica: str
 
 
-def pools_of(peer: Peer) -> dict[str, ServedPool]:
+def pools_of(peer: LinkedNode) -> dict[str, ServedPool]:
     """Return the pools that this process may use on a node, by name. Raises the errors of the link."""
     return {pool["name"]: ServedPool(pool["kind"], pool.get("replica", "")) for pool in peer.pools}
 
 
 def pools_at(
-    address: NodesAddress, secret: Secret | None, policy: Policy, timeout: float | None = None
+    address: NodesAddress, secret: Secret | None, network: Network[Any], timeout: float | None = None
 ) -> dict[str, ServedPool]:
     """Return the pools of the first node that answers. Raises Unreachable after `timeout` seconds, and Denied."""
     address.require_ports()
-    with contextlib.closing(Links(policy, secret)) as links:
+    with contextlib.closing(Links(network, secret)) as links:
         return _first_answer(address, links, time.monotonic() + (timeout or timeouts.NO_PROGRESS))
 
 

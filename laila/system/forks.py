@@ -12,6 +12,10 @@ from laila.errors import Closed
 from laila.system.green_threads import threads_are_green
 
 Lock = TypeVar("Lock")
+FORKED = (
+    "this process was forked, and the memory and the links of laila stay with its parent; "
+    "use laila.connect, which survives a fork, or create a laila.Policy() here and call laila.add_peer again"
+)
 
 connected: weakref.WeakSet[Any] = weakref.WeakSet()
 """Objects with connections or locks. A forked child calls `leave_to_parent()` of each."""

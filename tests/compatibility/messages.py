@@ -24,7 +24,7 @@ from laila.locks import connect
 from laila.locks.kubernetes_queue import QueueEntry, QueueState, object_name
 from laila.locks.postgres_lock import lock_key
 from laila.locks.volumecheck.nodes import SERVICE as VOLUME_SERVICE
-from laila.peering.services import REPLICA_SERVICE
+from laila.peering.callers import REPLICA_SERVICE
 from laila.peering.verbs import versioned_operations as versions
 from laila.peering.verbs.prefix_watch import PageAnswer
 from laila.peering.verbs.table_operations import OPERATIONS, TABLE_SERVICE, PoolOffer, TableRequest

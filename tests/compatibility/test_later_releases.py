@@ -16,8 +16,8 @@ from laila.backup.dump import Dump
 from laila.errors import InvalidRequest, LockRefused, LockTimeout, QuorumLost, UpgradeRequired
 from laila.locks.lock_server import ServerSettings
 from laila.locks.table_lock import TableService
+from laila.peering.link_future import LinkFuture
 from laila.peering.peer import Peer
-from laila.peering.verbs.call_future import LinkFuture
 from laila.peering.verbs.table_operations import TABLE_SERVICE, TableRequest
 from laila.peering.verbs.versioned_operations import SERVICE, VersionedRequest
 from laila.peering.wire.messages import (

@@ -13,7 +13,7 @@ import pytest
 
 from laila.node import logs
 from laila.node.logs import LinkLog
-from laila.peering.peer import Events
+from laila.peering.events import Events
 
 SECRET = "q7RzV1xk0aBcD-verySecretIndeed_93"  # noqa: S105 -- made up for this test
 

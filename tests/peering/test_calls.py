@@ -34,9 +34,10 @@ from laila.peering.futures import Future
 from laila.peering.limits import Limits
 from laila.peering.peer import Peer
 from laila.peering.transport import multiplexer
+from laila.peering.transport.call_order import EntryOrder, PendingCall
 from laila.peering.transport.reactor import Reactor
 from laila.peering.verbs.call_future import CallFuture
-from laila.peering.verbs.keyed_executor import EntryOrder, PendingCall, _OrderedCall
+from laila.peering.verbs.keyed_executor import _OrderedCall
 from laila.peering.wire.messages import Opcode, pack
 from laila.pools import MemoryPool
 from tests.peering.support import FAST, IMPATIENT, SECRET, child, held_up, node

@@ -14,9 +14,8 @@ import pytest
 
 from laila import Policy
 from laila.errors import AccessDenied, BadValue, Busy, Closed
-from laila.peering.access_rules import Caller
+from laila.peering.callers import Caller, Respond
 from laila.peering.peer import Peer
-from laila.peering.services import Respond
 from laila.peering.transport import inbox
 from laila.peering.transport.inbox import Inbox
 from tests.peering.hand_moved import QUIET

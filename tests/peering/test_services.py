@@ -9,7 +9,7 @@ import pytest
 
 from laila.codec import Buffer
 from laila.errors import AccessDenied, BadValue, DeadlineExceeded, LockTimeout, ProtocolError, UnknownService
-from laila.peering.access_rules import Caller
+from laila.peering.callers import Caller
 from laila.peering.wire.messages import ServiceAnswer
 from tests.peering.support import SECRET, node
 

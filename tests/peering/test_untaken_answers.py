@@ -11,8 +11,8 @@ import pytest
 
 from laila import Manifest, Policy, constant
 from laila.errors import Busy, DeadlineExceeded, EntryNotFound, LimitExceeded
+from laila.peering.callers import Respond
 from laila.peering.limits import MIB
-from laila.peering.services import Respond
 from laila.peering.wire import frames as wire
 from laila.peering.wire.messages import Opcode, pack_call, unpack_error
 from laila.pools import FilesystemPool, MemoryPool, SqlitePool

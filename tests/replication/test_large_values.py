@@ -198,7 +198,7 @@ def test_a_node_keeps_its_caller_waiting_while_the_leader_has_time_left() -> Non
     call = Activity()
     with (
         Policy() as policy,
-        closing(RemoteTransport([OWN], policy, "s" * 32, own)) as transport,
+        closing(RemoteTransport([OWN], policy.communication, "s" * 32, own)) as transport,
         ThreadPoolExecutor() as threads,
     ):
         threads.submit(call.run, transport.to_leader, protocol.Barrier(ANY), math.inf)

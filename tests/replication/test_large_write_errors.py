@@ -141,7 +141,10 @@ def test_no_error_denies_a_write_whose_answer_was_lost(
 @pytest.mark.parametrize("closed", ["transport", "policy"])
 def test_a_node_that_stops_does_not_tell_its_client_that_it_has_closed_something(closed: str) -> None:
     own = SimpleNamespace(submit=lambda request: LongPoll(MAX_HOLD))
-    with Policy() as policy, closing(RemoteTransport([OWN], policy, "s" * 32, own)) as transport:
+    with (
+        Policy() as policy,
+        closing(RemoteTransport([OWN], policy.communication, "s" * 32, own)) as transport,
+    ):
         {"transport": transport, "policy": policy}[closed].close()
         with pytest.raises(PeerLost, match="the node is stopping") as failure:
             transport.to_leader(protocol.Barrier(ANY), math.inf)
@@ -155,7 +158,10 @@ def test_a_busy_leader_has_not_run_the_write() -> None:
     answer.end(Busy("other writes still hold the space"))
     polls.insert(1, LongPoll(MAX_HOLD))
     own = SimpleNamespace(submit=lambda request: polls.pop(0))
-    with Policy() as policy, closing(RemoteTransport([OWN], policy, "s" * 32, own)) as transport:
+    with (
+        Policy() as policy,
+        closing(RemoteTransport([OWN], policy.communication, "s" * 32, own)) as transport,
+    ):
         with pytest.raises(NotLeader) as failure:
             transport.to_leader(protocol.Barrier(ANY), math.inf)
     assert failure.value.executed == "no"

@@ -146,7 +146,7 @@ def _renew_at(address: str, secrets: Sequence[str], policy: Policy) -> tuple[str
 
     if is_node(address):
         nodes = NodesAddress.parse(address, DEFAULT_POOL)
-        if nodes.name not in pools_at(nodes, Keyring(secrets), policy):
+        if nodes.name not in pools_at(nodes, Keyring(secrets), policy.communication):
             return str(nodes), renew_replicas(nodes.members(), secrets, policy)
     with (
         open_storage(address) as storage,

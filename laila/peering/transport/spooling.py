@@ -27,8 +27,8 @@ from laila.peering.transport.channel import Channel
 from laila.peering.transport.memory_budget import MemoryBudget, MemoryClaim
 from laila.peering.wire.frames import FrameKind, IncomingBody, OutgoingBody
 from laila.peering.wire.messages import size_of_only_head
-from laila.pools.record_format import buffer_positions
 from laila.system.files.extents import BLOCK, Extent, pieces_of
+from laila.system.files.record_layout import buffer_positions
 
 if TYPE_CHECKING:
     from laila.system.spool import BlockFile

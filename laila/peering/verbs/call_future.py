@@ -1,4 +1,4 @@
-"""The future of a call. It parses the answer, and logs a failure that the program never observed.
+"""The future of a call. It parses the answer of a verb.
 
 `wait()` after `.data` returns entries without their large payloads. `.data` hands out the received memory, which its
 holder may change. A copy for a later `wait()` would slow down every large `remember`.
@@ -6,29 +6,19 @@ holder may change. A copy for a later `wait()` would slow down every large `reme
 
 from __future__ import annotations
 
-import atexit
-import contextlib
-import math
-import os
-import sys
-import threading
-import weakref
-from abc import abstractmethod
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 from laila.codec import Buffer, Encoded
-from laila.errors import EntryNotFound, LailaError, ProtocolError
+from laila.errors import EntryNotFound, ProtocolError
 from laila.peering.futures import Future
+from laila.peering.link_future import RequestFuture
 from laila.peering.wire.messages import (
     EXISTS,
     FORGET,
-    INVOKE,
-    KEYS,
     MEMORIZE,
     REMEMBER,
     Opcode,
-    ServiceAnswer,
     join_records,
     new_tuple,
     unpack,
@@ -38,98 +28,8 @@ from laila.pools.ids import split_reference
 from laila.pools.listing import is_row, listing
 from laila.system import buffers
 
-_last_logged = ""
-_quiet = False
 
-
-def _log_failure(what: str, error: BaseException, others: int = 0) -> None:
-    """Log the failure of a call whose future was never read, and how many `others` failed the same way.
-
-    The same failure is not logged twice in a row.
-    """
-    global _last_logged
-    text = f"{type(error).__name__}: {error}"
-    if text != _last_logged and not _quiet and not sys.is_finalizing():
-        import logging  # imported only after a failure
-
-        _last_logged = text
-        more = f" ({others} more calls failed like it)" if others else ""
-        logging.getLogger("laila").error("%s failed, and its result was never read: %s%s", what, text, more)
-
-
-_unread: set[weakref.ref[CallFuture]] = set()
-"""The failed futures that still exist."""
-_exit_calls: set[tuple[int, Callable[[], object]]] = set()
-"""The calls that `at_exit_once` has registered, each with the id of its process."""
-
-
-def log_unread_failures() -> None:
-    """Log the failures that were never read, one line per kind of error.
-
-    It runs at exit, because futures that are still referenced then are finalized too late to log anything.
-    """
-    by_type: dict[type, list[CallFuture]] = {}
-    for reference in list(_unread):
-        future = reference()
-        if future is not None and future._error is not None and not future._observed:
-            future._observed = True
-            by_type.setdefault(type(future._error), []).append(future)
-    for first, *others in by_type.values():
-        assert first._error is not None
-        _log_failure(first.what, first._error, len(others))
-
-
-@contextlib.contextmanager
-def left_to_parent() -> Iterator[None]:
-    """In a forked child, suppress the logging of earlier calls, including those that fail inside the block."""
-    global _quiet
-    _quiet = True
-    yield
-    _quiet = False
-    for reference in list(_unread):
-        if (future := reference()) is not None:
-            future._observed = True
-    _unread.clear()
-
-
-class LinkFuture(Future):
-    """A future that a link can complete, as its `PendingCall`."""
-
-    __slots__ = ("_progressed_at", "long_poll", "service")
-
-    long_poll: bool
-    """Set on a call that only waits for a write. A link that is closing or full does not wait for its answer."""
-    service: str
-    """Set on a call of a service: its name."""
-
-    @abstractmethod
-    def answered(self, envelope: bytes, buffers: tuple[Buffer, ...]) -> None:
-        """Complete the future with a peer's reply."""
-
-    def failed(self, error: LailaError) -> None:
-        retry = getattr(self.driver, "retry", None)  # see failover.py
-        if retry is None or not retry(self, error):
-            self.reject(error)
-
-    def progressed(self, now: float) -> None:
-        self._progressed_at = now
-
-    @property
-    def progressed_at(self) -> float:
-        """The monotonic time at which the link last saw this call make progress; minus infinity if it never did."""
-        return getattr(self, "_progressed_at", -math.inf)
-
-    def abandon(self) -> None:
-        """Cancel the call if it is still in progress, so that the other node stops working on it.
-
-        The call may have taken effect anyway.
-        """
-        if (cancel := getattr(self.driver, "cancel", None)) is not None:
-            self._observed = True
-            cancel(self)
-
-
-class CallFuture(LinkFuture):
+class CallFuture(RequestFuture):
     """The future of one call."""
 
     _unlisted = (
@@ -143,7 +43,6 @@ class CallFuture(LinkFuture):
         "ids",
         "keep",
         "named",
-        "op",
         "persist",
         "plural",
     )
@@ -171,13 +70,7 @@ class CallFuture(LinkFuture):
             raise TypeError("the future of exists is neither true nor false: its `.data` has the answer")
         return True
 
-    def __del__(self) -> None:
-        if self._error is not None and not self._observed:
-            _log_failure(self.what, self._error)
-
     def reject(self, error: BaseException, callbacks: bool = True) -> None:
-        _unread.add(weakref.ref(self, _unread.discard))
-        at_exit_once(log_unread_failures)
         if type(error) is EntryNotFound and self.op is not MEMORIZE and self.named is not self.ids:
             nicknames = dict(zip(self.ids, self.named, strict=True))
             for key in (key for key in error.missing if type(key) is str and key in nicknames):
@@ -194,14 +87,8 @@ class CallFuture(LinkFuture):
         verb = self.op.name.lower()
         return f"{verb} {self.ids[0]}" if len(self.ids) == 1 else verb
 
-    def answered(self, envelope: bytes, buffers: tuple[Buffer, ...]) -> None:
-        """Complete the future with a peer's reply."""
-        try:
-            value = self.read(envelope, buffers)
-        except LailaError as error:
-            self.reject(error)
-        else:
-            (self.keep or CallFuture.resolve)(self, value)
+    def _accept_answer(self, value: Any) -> None:
+        (self.keep or CallFuture.resolve)(self, value)
 
     def answered_in_batch(self, value: Any) -> None:
         """Complete the future from a batch reply. The value is a head, or 1 for a memorize."""
@@ -238,7 +125,7 @@ class CallFuture(LinkFuture):
             return records
         if not _is_valid_answer(self.op, value, len(self.ids)):
             raise ProtocolError(f"the other side's answer to {self.op.name.lower()} is invalid")
-        return ServiceAnswer(value, buffers) if self.op is INVOKE else value
+        return value
 
     def _to_data(self, value: Any) -> Any:
         if self.op is REMEMBER:
@@ -308,26 +195,4 @@ def _is_valid_answer(op: Opcode, value: Any, count: int) -> bool:
         return type(value) is int and 0 <= value <= count
     if op is EXISTS:
         return type(value) is list and len(value) == count and all(type(element) is bool for element in value)
-    if op is INVOKE:
-        return type(value) is dict
-    kind = str if op is KEYS else dict
-    return type(value) is list and all(type(element) is kind for element in value)
-
-
-def at_exit(call: Callable[[], object]) -> None:
-    """Run `call` once this process's threads have finished, even in a child of multiprocessing. It may run twice."""
-    atexit.register(call)
-    process = sys.modules.get("multiprocessing.process")
-    if process is not None and process.parent_process() is not None:
-        # Such a process ends by os._exit, which runs no function of atexit.
-        from multiprocessing.util import Finalize
-
-        # It also runs its finalizers before it waits for threads. `_shutdown` waits for them, and may be called twice.
-        Finalize(None, lambda: (threading._shutdown(), call()), exitpriority=-1)  # type: ignore[attr-defined]
-
-
-def at_exit_once(call: Callable[[], object]) -> None:
-    """Pass `call` to `at_exit`, unless this process has done so. A forked child must do it again."""
-    if (os.getpid(), call) not in _exit_calls:
-        _exit_calls.add((os.getpid(), call))
-        at_exit(call)
+    return type(value) is list and all(type(element) is str for element in value)

@@ -62,10 +62,6 @@ if TYPE_CHECKING:
 
 Ids = str | Entry | Iterable[str | Entry]
 Entries = Entry | Iterable[Entry]
-FORKED = (
-    "this process was forked, and the memory and the links of laila stay with its parent; "
-    "use laila.connect, which survives a fork, or create a laila.Policy() here and call laila.add_peer again"
-)
 _CONSTANT = Kind.CONSTANT  # looking up a member of an enum takes as long as a call
 
 

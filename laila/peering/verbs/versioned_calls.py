@@ -108,6 +108,9 @@ class VersionedFuture(CallFuture):
         else:
             self.resolve(self._accept(operation.data))
 
+    def answered_in_batch(self, value: Any) -> None:
+        self.reject(ProtocolError("the other side sent a batch reply to a request that was not batched"))
+
     def read(self, envelope: bytes, buffers: tuple[Buffer, ...]) -> Any:
         return self._accept(VersionedAnswer.from_wire(self.request.do, unpack(envelope), buffers))
 

@@ -10,7 +10,7 @@ from urllib.parse import parse_qs, urlsplit
 from laila.node import config as node_config
 from laila.node.pools import PoolConfig, address_of, open_pool
 from laila.peering.access_rules import PEER_LIST, RELAY, AccessRules
-from laila.peering.services import REPLICA_SERVICE
+from laila.peering.callers import REPLICA_SERVICE
 from laila.peering.verbs.versioned_operations import SERVICE as VERSIONS
 from laila.pools.backend import PoolIdentity, Served
 from laila.pools.backends.server import ServerOptions
