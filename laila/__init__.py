@@ -35,17 +35,17 @@ TYPE_CHECKING = False
 _MODULES = {
     "codec": "register",
     "pools.ids": "resolve_global_id",
-    "peering.limits": "Limits",
-    "system.secret": "new_secret",
+    "net.limits": "Limits",
+    "trust.secret": "new_secret",
     "pools.entries": "Entry constant variable",
     "errors": "LailaError",
-    "peering.futures": "Future FutureGroup guarantee guarantee_async",
+    "net.futures": "Future FutureGroup guarantee guarantee_async",
     "macros.arguments": "args read_args",
     "peering.manifests": "Manifest manifest",
     "peering.policy": "Policy activate_policy add_peer exists forget keys listen local_policies memorize "
     "remember remote_policies terminate universe update update_async using wait_for wait_for_async watch "
     "watch_async",
-    "peering.transport.tcp": "Listener",
+    "net.transport.tcp": "Listener",
     "replication.pool": "ReplicatedPool",
     "client": "Connection connect",
     "agents": "DistributedAgent",
@@ -85,17 +85,19 @@ if TYPE_CHECKING:  # for type checkers, `name as name` makes a name public
     from laila.client import Connection as Connection
     from laila.client import connect as connect
     from laila.codec import register as register
+    from laila.entries.memory_api import MemoryApi
     from laila.errors import LailaError as LailaError
     from laila.macros import data as data
     from laila.macros import runtime as runtime
     from laila.macros.arguments import args as args
     from laila.macros.arguments import read_args as read_args
+    from laila.net.futures import Future as Future
+    from laila.net.futures import FutureGroup as FutureGroup
+    from laila.net.futures import guarantee as guarantee
+    from laila.net.futures import guarantee_async as guarantee_async
+    from laila.net.limits import Limits as Limits
+    from laila.net.transport.tcp import Listener as Listener
     from laila.peering.communication import Communication
-    from laila.peering.futures import Future as Future
-    from laila.peering.futures import FutureGroup as FutureGroup
-    from laila.peering.futures import guarantee as guarantee
-    from laila.peering.futures import guarantee_async as guarantee_async
-    from laila.peering.limits import Limits as Limits
     from laila.peering.manifests import Manifest as Manifest
     from laila.peering.manifests import manifest as manifest
     from laila.peering.policy import Policy as Policy
@@ -118,8 +120,6 @@ if TYPE_CHECKING:  # for type checkers, `name as name` makes a name public
     from laila.peering.policy import wait_for_async as wait_for_async
     from laila.peering.policy import watch as watch
     from laila.peering.policy import watch_async as watch_async
-    from laila.peering.transport.tcp import Listener as Listener
-    from laila.peering.verbs.memory_api import MemoryApi
     from laila.pools.base import Pool
     from laila.pools.entries import Entry as Entry
     from laila.pools.entries import constant as constant
@@ -129,7 +129,7 @@ if TYPE_CHECKING:  # for type checkers, `name as name` makes a name public
     from laila.replication.pool import ReplicatedPool as ReplicatedPool
     from laila.stores.replicated.store import ReplicatedStore as ReplicatedStore
     from laila.stores.shared import SharedArtifactStore as SharedArtifactStore
-    from laila.system.secret import new_secret as new_secret
+    from laila.trust.secret import new_secret as new_secret
 
     __version__: str
     active_policy: MemoryApi

@@ -24,21 +24,21 @@ from laila.connection.opening import TableSource, is_store_address, open_pool
 from laila.connection.retrying_table import MAX_OUTAGE, RetryingTable
 from laila.connection.sessions import NodesSession, Session
 from laila.coordination.application_table import table_of
+from laila.entries.call_future import CallFuture
+from laila.entries.memory_api import MemoryApi
+from laila.entries.versioned_calls import VersionedFuture
 from laila.errors import BadConfig, BadValue, Closed, UnknownPeer
-from laila.peering.link_future import log_unread_failures
-from laila.peering.verbs.call_future import CallFuture
-from laila.peering.verbs.memory_api import MemoryApi
-from laila.peering.verbs.versioned_calls import VersionedFuture
+from laila.net.link_future import log_unread_failures
 from laila.pools.base import Pool
 from laila.pools.schemes import server_kind
 from laila.replication.addresses import DEFAULT_POOL, NodesAddress, is_node
+from laila.servers.server_address import without_password
 from laila.system.closable import Closable
 from laila.system.display.prompt import Facts
-from laila.system.exits import at_exit_once
-from laila.system.forks import PerProcess, connected, unlocked_in_child
-from laila.system.identity import client_identity
-from laila.system.keyring import Keyring, Secret, cluster_keyring
-from laila.system.servers.server_address import without_password
+from laila.system.runtime.exits import at_exit_once
+from laila.system.runtime.forks import PerProcess, connected, unlocked_in_child
+from laila.trust.identity import client_identity
+from laila.trust.keyring import Keyring, Secret, cluster_keyring
 
 if TYPE_CHECKING:
     from laila.agents import DistributedAgent

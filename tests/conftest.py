@@ -112,7 +112,7 @@ def no_policy_outlives_its_module() -> Iterator[None]:
 def patient_after_interrupts() -> Iterator[None]:
     """On a busy machine, even a healthy server may be silent for a second."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("laila.system.servers.interrupts.PATIENCE", 60.0)
+        patch.setattr("laila.system.runtime.interrupts.PATIENCE", 60.0)
         yield
 
 

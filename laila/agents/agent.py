@@ -59,11 +59,11 @@ from laila.errors import (
 from laila.stores.shared.store_locks import StoreLocks
 from laila.system.clock import SYSTEM, Clock
 from laila.system.files.volume_verdict import VolumeGuard
-from laila.system.forks import unlocked_in_child
-from laila.system.identity import Identity
-from laila.system.keyring import Secret
 from laila.system.name_rules import check_name
-from laila.system.servers.interrupts import clean_up
+from laila.system.runtime.forks import unlocked_in_child
+from laila.system.runtime.interrupts import clean_up
+from laila.trust.identity import Identity
+from laila.trust.keyring import Secret
 
 if TYPE_CHECKING:
     from laila.locks import LockService

@@ -29,8 +29,8 @@ from laila.errors import (
 from laila.locks.callers import in_thread
 from laila.system.clock import SYSTEM, Clock
 from laila.system.closable import Closable
-from laila.system.keyring import Secret
 from laila.system.name_rules import check_name
+from laila.trust.keyring import Secret
 
 MAX_WAIT = 60.0
 _MAX_WAITING_THREADS = 64

@@ -36,7 +36,7 @@ from laila.agents.storage import AgentStorage
 from laila.agents.task_logs import Wait
 from laila.errors import LailaError
 from laila.system.clock import SYSTEM
-from laila.system.forks import connected, unlocked_in_child
+from laila.system.runtime.forks import connected, unlocked_in_child
 
 MAX_EXPIRIES = 64
 """Expiries without a heartbeat after which even a running process counts as stuck."""

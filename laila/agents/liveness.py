@@ -46,8 +46,8 @@ from laila.system.files.durable_files import (
     reported_unless_missing,
 )
 from laila.system.files.revalidation import MISSING, list_current
-from laila.system.forks import unlocked_in_child
 from laila.system.records import later_release
+from laila.system.runtime.forks import unlocked_in_child
 
 RESOLUTION = 50
 """Milliseconds: a value is published only when it is at least this much later than the current one."""

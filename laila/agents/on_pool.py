@@ -41,7 +41,7 @@ from laila.errors import ArtifactError
 from laila.stores import rows
 from laila.system.clock import SYSTEM, Clock
 from laila.system.name_rules import check_name
-from laila.system.servers.interrupts import clean_up
+from laila.system.runtime.interrupts import clean_up
 
 log = logging.getLogger("laila.agents")
 AGENTS = "agents"

@@ -21,8 +21,8 @@ from laila.connection.opening import Storage, table_opener
 from laila.stores.shared.store_locks import StoreLocks
 from laila.system.clock import SYSTEM
 from laila.system.files.volume_verdict import VolumeGuard
-from laila.system.identity import Identity
-from laila.system.keyring import Secret
+from laila.trust.identity import Identity
+from laila.trust.keyring import Secret
 
 if TYPE_CHECKING:
     from laila.coordination.table import Table

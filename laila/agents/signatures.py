@@ -40,7 +40,7 @@ from laila.errors import (
     Unsigned,
     UntrustedSigner,
 )
-from laila.system.identity import node_id
+from laila.trust.identity import node_id
 
 Record = TypeVar("Record")
 _MAX_CACHED_FILES = 20_000

@@ -13,7 +13,7 @@ from laila.agents.liveness import AgentClock, Heartbeat
 from laila.agents.signatures import Signatures
 from laila.agents.task_logs import Record, TaskLogs, Wait
 from laila.errors import ArtifactError
-from laila.system.display.store_argument import StoreArgument
+from laila.servers.store_argument import StoreArgument
 
 
 class Heartbeats(Protocol):

@@ -11,7 +11,7 @@ from functools import partial
 from laila.agents.task_logs import Wait
 from laila.errors import Closed, LailaError
 from laila.system.clock import Clock
-from laila.system.forks import unlocked_in_child
+from laila.system.runtime.forks import unlocked_in_child
 
 _MAX_WAIT = 60.0
 """Seconds for which a thread may outlive its last listener."""

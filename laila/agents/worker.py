@@ -40,7 +40,7 @@ from laila.agents.wakeups import NameSource, Watch
 from laila.errors import BadName, BadValue, Closed, LailaError, LockLost, StorageError
 from laila.system.display.progress import TerminalLine, is_turned_off, on_terminal
 from laila.system.name_rules import check_name
-from laila.system.servers.interrupts import PATIENCE, clean_up, note_interrupt
+from laila.system.runtime.interrupts import PATIENCE, clean_up, note_interrupt
 
 T = TypeVar("T")
 Work = Callable[[str], Mapping[str, Any] | None]

@@ -44,8 +44,8 @@ from laila.artifacts.trust import TrustSet
 from laila.artifacts.verification import UNSIGNED, Finding, Verification, raise_for, untrusted
 from laila.errors import ArtifactError, BadValue, UnsupportedType
 from laila.system.files.paths import file_path
-from laila.system.identity import Identity
-from laila.system.secret import check_secret
+from laila.trust.identity import Identity
+from laila.trust.secret import check_secret
 
 P = ParamSpec("P")
 T = TypeVar("T")

@@ -17,7 +17,7 @@ from laila.artifacts.canonical import MAX_METADATA, canonical, check_keys, json_
 from laila.artifacts.input_buffer import InputBuffer
 from laila.artifacts.layout import BLOCK_HEADER, MAX_BLOCK, NO_HASH, type_name
 from laila.errors import BadValue, NotAnArtifact, UnsupportedType
-from laila.system import buffers
+from laila.system.memory import buffers
 
 JSON = "application/json"
 CONTENT_TYPE = "content_type"

@@ -34,11 +34,11 @@ from laila.artifacts.reading import MAX_PROVENANCE, SECURITY_CERTIFICATE, Parsed
 from laila.artifacts.signing import SIGNATURE_COST, Signer, check_agent_id, did_of, run_jobs
 from laila.codec import Buffer
 from laila.errors import ArtifactCorrupt, BadValue
-from laila.system import buffers
 from laila.system.files import staging
 from laila.system.files.durable_files import TEMPORARY, fsync, hand_over, reported, sync_directory
 from laila.system.files.maps import map_file
 from laila.system.files.mounts import mount_of
+from laila.system.memory import buffers
 
 LARGE_BLOCK = 1 << 20
 """Blocks of at least this many bytes are signed in place."""

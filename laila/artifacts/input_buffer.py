@@ -22,13 +22,13 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
 from laila.errors import ArtifactCorrupt, NotAnArtifact
-from laila.system import buffers
-from laila.system.activity import checkpoint
 from laila.system.files.durable_files import reported
 from laila.system.files.maps import map_file, page_in
 from laila.system.files.mounts import mount_of
 from laila.system.files.paths import file_path
 from laila.system.macos import IS_MACOS
+from laila.system.memory import buffers
+from laila.system.runtime.activity import checkpoint
 
 READ_UP_TO = 128 << 20
 JOINED_UP_TO = 64 << 10

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any, BinaryIO
 
 from laila.errors import BadValue
-from laila.system.servers.server_address import client_library
+from laila.servers.server_address import client_library
 
 # Both libraries know more formats, among them playlists, which name other files and addresses.
 _IMAGES = ("PNG", "JPEG", "GIF", "WEBP", "TIFF", "BMP")

@@ -19,10 +19,10 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey,
 
 from laila.artifacts.layout import DID_PREFIX, MAX_AGENT_ID
 from laila.errors import BadConfig, BadName, BadValue
-from laila.system.concurrency import in_parallel
 from laila.system.files.paths import expanded, local_path
-from laila.system.identity import Identity
-from laila.system.keyring import Keyring, Role, Secret, cluster_keyring, keyring_of, role_of
+from laila.system.runtime.concurrency import in_parallel
+from laila.trust.identity import Identity
+from laila.trust.keyring import Keyring, Role, Secret, cluster_keyring, keyring_of, role_of
 
 T = TypeVar("T")
 CERTIFICATE_SCHEME = b"laila signer, version 1\0"
@@ -123,7 +123,7 @@ def agent_id_of(name: str) -> str:
 
 def certify(secret: str, public_key: bytes) -> bytes:
     """Return the 64-byte certificate of a raw public key. Raises BadConfig for a read-only credential."""
-    from laila.system.authorities import authority_key  # few signers need it
+    from laila.trust.authorities import authority_key  # few signers need it
 
     if role_of(secret) is Role.READ:
         raise BadConfig("a read-only credential certifies no signer; give the read-write one, or the secret")

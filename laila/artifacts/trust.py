@@ -24,10 +24,10 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 
 from laila.artifacts.signing import CERTIFICATE_SCHEME, Signer, default_identity, verify_signature
 from laila.errors import BadValue
-from laila.system.display.store_argument import StoreArgument
-from laila.system.forks import unlocked_in_child
-from laila.system.identity import Identity, node_id
-from laila.system.keyring import Role, Secret, cluster_keyring, keyring_of
+from laila.servers.store_argument import StoreArgument
+from laila.system.runtime.forks import unlocked_in_child
+from laila.trust.identity import Identity, node_id
+from laila.trust.keyring import Role, Secret, cluster_keyring, keyring_of
 
 Key = str | bytes | Ed25519PublicKey | Identity | Signer
 NodeIds = Container[str] | Callable[[], Container[str]]
@@ -295,7 +295,7 @@ def _issued(authorities: Iterable[bytes], public_key: bytes, certificate: bytes)
 
 @functools.lru_cache(maxsize=16)
 def _authorities_of(secrets: tuple[str, ...]) -> tuple[bytes, ...]:
-    from laila.system.authorities import public_keys  # few readers need it
+    from laila.trust.authorities import public_keys  # few readers need it
 
     return tuple(
         sorted({public_keys(secret)[role] for secret in secrets for role in (Role.NODE, Role.WRITE)})

@@ -19,7 +19,7 @@ from typing import Any
 from laila.artifacts.canonical import content_hash
 from laila.artifacts.layout import FILE_HEADER
 from laila.artifacts.reading import NO_BLOCKS, BlockSummary, ParsedFile
-from laila.system.forks import unlocked_in_child
+from laila.system.runtime.forks import unlocked_in_child
 
 MIN_VERSIONS = 8
 """The fewest versions for which a prefix is kept.

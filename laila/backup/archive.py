@@ -47,7 +47,7 @@ from laila.artifacts.trust import raw_key
 from laila.codec import Buffer, Encoded
 from laila.errors import BadValue, Corrupt, UntrustedSigner
 from laila.pools import record_format
-from laila.system import buffers
+from laila.system.memory import buffers
 from laila.system.name_rules import is_application_name, is_name
 from laila.system.records import later_release
 from laila.version import LEVEL

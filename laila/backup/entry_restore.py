@@ -39,7 +39,7 @@ from laila.pools.ids import (
     split_application_entry,
     split_reference,
 )
-from laila.system.buffers import same
+from laila.system.memory.buffers import same
 from laila.system.name_rules import is_application_name
 
 

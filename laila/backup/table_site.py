@@ -36,9 +36,9 @@ from laila.stores.shared.on_pool import OnPool
 from laila.stores.table_store import PlainFileRows, TableStore
 from laila.system.clock import SYSTEM
 from laila.system.files.durable_files import cache_home
-from laila.system.keyring import Keyring
 from laila.system.name_rules import is_application_name
 from laila.system.records import later_release
+from laila.trust.keyring import Keyring
 
 ENTRIES = "the entries"
 """Their name among those that a backup lacks."""

@@ -38,8 +38,8 @@ from laila.system.clock import SYSTEM
 from laila.system.closable import Closable
 from laila.system.files.durable_files import AtomicWrite, reported, share
 from laila.system.files.volume_verdict import VolumeGuard
-from laila.system.keyring import Keyring
 from laila.system.name_rules import is_application_name
+from laila.trust.keyring import Keyring
 
 _TIMEOUT = 30.0
 

@@ -16,9 +16,9 @@ from laila.cli.identity import optional_secret
 from laila.cli.output import print_result, trust_set, when
 from laila.cli.storages import values_on_disk
 from laila.errors import ArtifactError, BadConfig, NotFound, StorageError
+from laila.servers.store_argument import StoreArgument
 from laila.stores.shared.certificate_file import CertificateFile
 from laila.system.display.formatting import plain, quantity, size, table
-from laila.system.display.store_argument import StoreArgument
 
 _ABOUT = """\
 Inspect a MAIF 2.1 artifact. A file passes if it is intact, and its signer is trusted: by --trust or

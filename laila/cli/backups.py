@@ -66,8 +66,8 @@ from laila.system.display.formatting import first_few, plain, size
 from laila.system.files.durable_files import reported
 from laila.system.files.paths import expanded
 from laila.system.files.privacy import NewPlaces, make_private
-from laila.system.keyring import Keyring, command_keyring
-from laila.system.secret import is_known, read_secret
+from laila.trust.keyring import Keyring, command_keyring
+from laila.trust.secret import is_known, read_secret
 
 _PIPE = "-"
 _KEEP_USAGE = (

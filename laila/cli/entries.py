@@ -29,8 +29,8 @@ from laila.cli.storages import STORE_ENV, values_on_disk
 from laila.codec import Buffer, Encoded, msgpack_head, nbytes_of
 from laila.codec.decoder import BYTEARRAY_BUFFER, BYTES_BUFFER
 from laila.errors import BadConfig, DeadlineExceeded, LailaError, Unreachable
-from laila.peering.limits import memory
-from laila.peering.link_future import LinkFuture
+from laila.net.limits import memory
+from laila.net.link_future import LinkFuture
 from laila.pools import EntryKey
 from laila.pools.entries import (
     MAX_HEAD,
@@ -44,13 +44,13 @@ from laila.pools.entries import (
 )
 from laila.pools.ids import nickname_id
 from laila.replication.addresses import DEFAULT_POOL, NodesAddress, is_node
-from laila.system import buffers
 from laila.system.display import formatting
 from laila.system.files.durable_files import reported
 from laila.system.files.extents import BLOCK
-from laila.system.keyring import command_keyring
-from laila.system.scratch import Scratch
-from laila.system.spool import Spool
+from laila.system.memory import buffers
+from laila.system.memory.scratch import Scratch
+from laila.system.memory.spool import Spool
+from laila.trust.keyring import command_keyring
 
 MAX_ARRAY = 10_000
 """The maximum number of array items to print. For a larger array, only the type and shape are printed."""

@@ -12,7 +12,7 @@ from laila.cli.output import print_result
 if TYPE_CHECKING:
     from laila.client import Connection
     from laila.peering.policy import Policy
-    from laila.system.keyring import Keyring
+    from laila.trust.keyring import Keyring
 
 IDENTITY_OPTION = option(
     "--identity-dir DIR",
@@ -32,7 +32,7 @@ IDENTITY_OPTION = option(
     json='print {"id": "…"}',
 )
 def node_id(arguments: argparse.Namespace) -> None:
-    from laila.system.identity import Identity
+    from laila.trust.identity import Identity
 
     identity = Identity.load_or_create(arguments.directory)
     print_result(arguments, {"id": identity.node_id}, identity.node_id)
@@ -40,9 +40,9 @@ def node_id(arguments: argparse.Namespace) -> None:
 
 def command_policy(arguments: argparse.Namespace) -> Policy:
     """Return the policy through which a command with `IDENTITY_OPTION` connects. Raises BadConfig."""
-    from laila.peering.limits import client_limits
+    from laila.net.limits import client_limits
     from laila.peering.policy import Policy
-    from laila.system.identity import client_identity
+    from laila.trust.identity import client_identity
 
     principal = client_identity(arguments.identity_dir)
     policy = Policy(name=f"laila-cli-{os.getpid()}", limits=client_limits())
@@ -52,8 +52,8 @@ def command_policy(arguments: argparse.Namespace) -> Policy:
 
 def optional_secret(arguments: argparse.Namespace) -> Keyring | None:
     """Return the secret of a command that can do without one, wherever it was given. Raises BadConfig."""
-    from laila.system.keyring import cluster_keyring, command_keyring
-    from laila.system.secret import is_known
+    from laila.trust.keyring import cluster_keyring, command_keyring
+    from laila.trust.secret import is_known
 
     # The images set the variable also for containers that get no secret, which `cluster_keyring` allows.
     has_variable = bool(os.environ.get("LAILA_SECRET_FILE"))
@@ -66,7 +66,7 @@ def command_connection(arguments: argparse.Namespace, address: str) -> Connectio
     """Return `laila.connect(address)` for a command with --secret-file, --identity-dir and --timeout."""
     from laila.client import connect
     from laila.replication.addresses import is_node
-    from laila.system.keyring import command_keyring
+    from laila.trust.keyring import command_keyring
 
     secret = command_keyring(arguments.secret_file) if is_node(address) else optional_secret(arguments)
     return connect(address, secret=secret, identity_dir=arguments.identity_dir, timeout=arguments.timeout)

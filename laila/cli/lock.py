@@ -190,7 +190,7 @@ def _connect(arguments: argparse.Namespace) -> Iterator[LockService]:
     options: dict[str, Any] = {} if arguments.ttl is None else {"ttl": arguments.ttl}
     with contextlib.ExitStack() as stack:
         if address.startswith("laila://"):
-            from laila.system.keyring import command_keyring
+            from laila.trust.keyring import command_keyring
 
             options["secret"] = command_keyring(arguments.secret_file)
             stack.enter_context(command_policy(arguments))  # as the first policy, it becomes the active one

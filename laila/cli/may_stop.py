@@ -13,8 +13,8 @@ from laila.cli.output import print_result
 from laila.cli.status import ADDRESS_HELP, STATUS_OPTION, HttpResponse, request
 from laila.errors import BadConfig, DeadlineExceeded, ProtocolError, Unreachable
 from laila.system.display.formatting import plain
-from laila.system.jitter import jitter
-from laila.system.keyring import command_keyring
+from laila.system.runtime.jitter import jitter
+from laila.trust.keyring import command_keyring
 
 HOOK_TIMEOUTS = {"no-spare": 0.0, "shutdown": 4.0, "not-running": 0.0, "no-quorum": 10.0, "no-answer": 60.0}
 """Seconds for which a refusal must persist before a stop hook lets the node stop anyway."""

@@ -20,7 +20,7 @@ from laila.system.display.progress import TerminalLine, on_terminal
 
 if TYPE_CHECKING:
     from laila.artifacts import TrustSet
-    from laila.system.keyring import Secret
+    from laila.trust.keyring import Secret
 
 REDRAW_INTERVAL = 0.1
 """Minimum interval between updates of a progress bar, in seconds."""

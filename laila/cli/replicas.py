@@ -38,9 +38,9 @@ from laila.replication.opening import await_store, open_client, refuse_pools, re
 from laila.replication.raft.messages import Membership
 from laila.stores.replicated.store import ReplicatedStore
 from laila.system.display.formatting import plain
-from laila.system.keyring import Keyring, command_keyring
-from laila.system.secret import is_known
 from laila.system.units import size
+from laila.trust.keyring import Keyring, command_keyring
+from laila.trust.secret import is_known
 
 _REPLICA_HELP = """
 Name the replicas with --store or in LAILA_STORE: laila://HOST:PORT,HOST:PORT,…/STORE for those that nodes

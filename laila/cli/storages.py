@@ -17,8 +17,8 @@ from laila.errors import BadConfig, NotFound
 if TYPE_CHECKING:
     from laila.connection.opening import Storage
     from laila.pools.base import Pool
-    from laila.system.keyring import Secret
-    from laila.system.scratch import Scratch
+    from laila.system.memory.scratch import Scratch
+    from laila.trust.keyring import Secret
 
 STORE_ENV = "LAILA_STORE"
 LOCKS_ENV = "LAILA_LOCKS"
@@ -36,8 +36,8 @@ _LOCAL_KINDS = ("filesystem", "sqlite")
 @contextlib.contextmanager
 def values_on_disk() -> Iterator[Scratch]:
     """Keep large values out of this command's memory, which it may share with a node. It is also a decorator."""
-    from laila.peering.limits import memory
-    from laila.system.scratch import Scratch
+    from laila.net.limits import memory
+    from laila.system.memory.scratch import Scratch
 
     scratch = Scratch(max_in_memory=memory() // 4)
     with scratch.in_use():
@@ -112,7 +112,7 @@ def require_store(storage: Storage, secret: Secret | None = None) -> None:
     from laila.agents.on_pool import CONTENT_SPACES
     from laila.connection.opening import directory_of, open_table
     from laila.stores.shared.store_directory import has_store
-    from laila.system.keyring import cluster_keyring
+    from laila.trust.keyring import cluster_keyring
 
     if (path := directory_of(storage)) is not None:
         if not has_store(path):
@@ -156,7 +156,7 @@ def _open_whole_pool(text: str, *, create: bool) -> Pool:
         raise no_store(text)
     if config.kind == "redis" and config.url and (password := os.environ.get("REDISCLI_AUTH")):
         from laila.pools import RedisPool
-        from laila.system.servers.server_address import with_options
+        from laila.servers.server_address import with_options
 
         return RedisPool(with_options(config.url, {"password": password}))
     return pools.open_pool(config)

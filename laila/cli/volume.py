@@ -73,7 +73,7 @@ _PATH = option("PATH", "the volume, or a directory on it", type=path_argument)
 def check(arguments: argparse.Namespace) -> int:
     from laila.locks.volumecheck.check import run
     from laila.locks.volumecheck.nodes import LOCAL, NodeLinks, ParticipantSpec, parse
-    from laila.system.keyring import command_keyring
+    from laila.trust.keyring import command_keyring
 
     path = Path(arguments.path)
     if arguments.not_here and not path.is_absolute():

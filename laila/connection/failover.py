@@ -22,15 +22,15 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
 from laila.connection.pool_nodes import Node, PoolNodes
+from laila.entries.call_future import CallFuture
+from laila.entries.versioned_calls import VersionedFuture
 from laila.errors import Busy, Closed, DeadlineExceeded, LailaError, PeerLost, QuorumLost, StorageError
-from laila.peering.futures import Future
-from laila.peering.limits import Limits
-from laila.peering.transport.link import Link
-from laila.peering.transport.multiplexer import is_long_poll
-from laila.peering.verbs.call_future import CallFuture
-from laila.peering.verbs.long_poll import MAX_HOLD
-from laila.peering.verbs.versioned_calls import VersionedFuture
-from laila.peering.wire.messages import KEYS, WRITES
+from laila.net.futures import Future
+from laila.net.limits import Limits
+from laila.net.long_poll import MAX_HOLD
+from laila.net.transport.link import Link
+from laila.net.transport.multiplexer import is_long_poll
+from laila.net.wire.messages import KEYS, WRITES
 from laila.pools.backend import is_transient
 from laila.pools.base import Pool
 from laila.pools.ids import resolve_ids

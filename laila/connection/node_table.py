@@ -11,22 +11,22 @@ from laila.codec import Buffer
 from laila.connection.pool_nodes import Node, PoolNodes, result_of
 from laila.coordination.lock_queue import NAMED_LOCKS, LockAnswers, LockCall, Reply, Submission
 from laila.coordination.table import StoredRow, Table, TableInfo, Waiters
+from laila.entries.lock_operations import lock_request
+from laila.entries.table_operations import MAX_KEYS, TABLE_SERVICE, TableRequest
 from laila.errors import BadConfig, LailaError, PeerLost, StorageError
-from laila.peering.futures import Future
-from laila.peering.link_future import LinkFuture
-from laila.peering.owners import NetworkOwner, network_of
-from laila.peering.verbs.lock_operations import lock_request
-from laila.peering.verbs.long_poll import MAX_HOLD
-from laila.peering.verbs.table_operations import MAX_KEYS, TABLE_SERVICE, TableRequest
+from laila.net.futures import Future
+from laila.net.link_future import LinkFuture
+from laila.net.long_poll import MAX_HOLD
+from laila.net.owners import NetworkOwner, network_of
 from laila.pools.backend import is_transient
 from laila.replication import timeouts
 from laila.replication.addresses import NodesAddress
 from laila.replication.replica_table import ReplicaTable
-from laila.system.display.store_argument import StoreArgument
+from laila.servers.store_argument import StoreArgument
 from laila.system.files.extents import THRESHOLD
 from laila.system.files.reserve import is_full
-from laila.system.forks import PerProcess
-from laila.system.keyring import Secret
+from laila.system.runtime.forks import PerProcess
+from laila.trust.keyring import Secret
 
 _Rows = list[tuple[str, bytes, bool] | None]
 _Await = Callable[[Future], None]

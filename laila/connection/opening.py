@@ -13,18 +13,18 @@ from typing import TYPE_CHECKING, TypeAlias
 
 from laila.errors import BadConfig
 from laila.pools.schemes import DURABLE_SERVER_KINDS, open_server_pool, server_kind
+from laila.servers.server_address import split
 from laila.system.clock import SYSTEM, Clock
 from laila.system.files.paths import local_path
-from laila.system.keyring import Keyring, Secret, cluster_keyring
 from laila.system.name_rules import check_application_name
-from laila.system.servers.server_address import split
+from laila.trust.keyring import Keyring, Secret, cluster_keyring
 
 if TYPE_CHECKING:
     from laila.connection.retrying_table import RetryingTable
     from laila.coordination.table import Table, TableInfo
-    from laila.peering.owners import NetworkOwner
+    from laila.net.owners import NetworkOwner
     from laila.pools.base import Pool
-    from laila.system.identity import Identity
+    from laila.trust.identity import Identity
 
 Storage: TypeAlias = "str | os.PathLike[str] | Pool | TableSource"
 """A directory, a pool, the address of a pool, or a connection to one."""

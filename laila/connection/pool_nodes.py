@@ -36,6 +36,7 @@ import msgspec
 from laila.codec import Buffer
 from laila.coordination.succession import other_store, restore_keys
 from laila.coordination.table import TableInfo
+from laila.entries.table_operations import TABLE_SERVICE, PoolOffer, TableRequest
 from laila.errors import (
     AccessDenied,
     BadConfig,
@@ -48,11 +49,10 @@ from laila.errors import (
     UnknownPool,
     Unreachable,
 )
-from laila.peering.futures import Future
-from laila.peering.network import Network
-from laila.peering.remote_nodes import LinkedNode
-from laila.peering.transport.link import Link
-from laila.peering.verbs.table_operations import TABLE_SERVICE, PoolOffer, TableRequest
+from laila.net.futures import Future
+from laila.net.network import Network
+from laila.net.remote_nodes import LinkedNode
+from laila.net.transport.link import Link
 from laila.pools.backend import is_transient
 from laila.replication.addresses import DEFAULT_POOL, NodesAddress, is_usable, node_address, split_node
 from laila.replication.client import Client
@@ -60,8 +60,8 @@ from laila.replication.links import Links, StillConnecting
 from laila.replication.remote import RemoteTransport
 from laila.replication.served_names import pools_of, refuse_replica
 from laila.system.clock import SYSTEM
-from laila.system.keyring import Secret
-from laila.system.timers import call_later
+from laila.system.runtime.timers import call_later
+from laila.trust.keyring import Secret
 
 T = TypeVar("T")
 log = logging.getLogger("laila.connection")

@@ -18,7 +18,7 @@ from laila.coordination.table import ListedRow, StoredRow, Table, TableInfo
 from laila.errors import Closed, LailaError, OutcomeUnknown
 from laila.pools.backend import MAYBE_CHANGED, is_transient, may_have_run
 from laila.system.clock import SYSTEM, Clock
-from laila.system.servers import interrupts
+from laila.system.runtime import interrupts
 
 T = TypeVar("T")
 

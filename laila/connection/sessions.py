@@ -15,27 +15,27 @@ from typing import Any, TypeVar
 from laila.connection.failover import Failover
 from laila.connection.pool_nodes import PoolNodes, View
 from laila.connection.retrying_table import Outage, retry_pauses
+from laila.entries.call_future import CallFuture
+from laila.entries.pool_operations import perform
+from laila.entries.replaced_fields import ReplacedEntries
+from laila.entries.requests import CallRequest, request_of, versioned_request_of
+from laila.entries.versioned_calls import VersionedFuture
+from laila.entries.versioned_operations import VersionedOperation
 from laila.errors import LailaError
-from laila.peering.limits import client_limits
-from laila.peering.link_future import left_to_parent
-from laila.peering.network import drain_timeout
+from laila.net.limits import client_limits
+from laila.net.link_future import left_to_parent
+from laila.net.network import drain_timeout
+from laila.net.transport.link import Link
+from laila.net.wire.messages import WRITES, Opcode, pack_call
 from laila.peering.policy import Policy
-from laila.peering.transport.link import Link
-from laila.peering.verbs.call_future import CallFuture
-from laila.peering.verbs.pool_operations import perform
-from laila.peering.verbs.replaced_fields import ReplacedEntries
-from laila.peering.verbs.requests import CallRequest, request_of, versioned_request_of
-from laila.peering.verbs.versioned_calls import VersionedFuture
-from laila.peering.verbs.versioned_operations import VersionedOperation
-from laila.peering.wire.messages import WRITES, Opcode, pack_call
 from laila.pools.backend import is_transient, may_have_run
 from laila.pools.base import Pool
 from laila.replication.addresses import NodesAddress
 from laila.replication.client import Client
 from laila.replication.pool import ReplicatedPool
-from laila.system import forks
-from laila.system.identity import Identity
-from laila.system.keyring import Keyring
+from laila.system.runtime import forks
+from laila.trust.identity import Identity
+from laila.trust.keyring import Keyring
 
 T = TypeVar("T")
 

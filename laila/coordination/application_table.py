@@ -18,8 +18,8 @@ from msgspec.structs import replace
 from laila.codec import Buffer
 from laila.coordination.lock_queue import LockCall, Reply, Submission
 from laila.coordination.table import APPLICATION_SEPARATOR, ListedRow, StoredRow, Table, TableInfo
+from laila.servers.server_address import with_application
 from laila.system.name_rules import is_application_name
-from laila.system.servers.server_address import with_application
 
 _COMMON_SPACES = ("certificates", "restores")
 """The spaces that describe the whole storage: whose signatures count, and when it was last restored."""

@@ -56,10 +56,10 @@ from laila.coordination.lock_rows import (
     token_floor,
 )
 from laila.errors import Busy, LailaError
-from laila.system import forks
 from laila.system.clock import SYSTEM, Clock
-from laila.system.jitter import jitter
-from laila.system.timers import Timers, call_later
+from laila.system.runtime import forks
+from laila.system.runtime.jitter import jitter
+from laila.system.runtime.timers import Timers, call_later
 
 MAX_WAIT = 15.0
 """The longest time for which an answer is held back, in seconds."""

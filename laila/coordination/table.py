@@ -34,11 +34,11 @@ from laila.codec import Buffer
 from laila.coordination.lock_queue import LockCall, Reply, Submission
 from laila.coordination.lock_queues import LockQueues
 from laila.errors import Busy, Closed
+from laila.servers.server_clock import ServerClock
+from laila.servers.store_argument import StoreArgument
 from laila.system.clock import SYSTEM, Clock, Pace
 from laila.system.closable import Closable
-from laila.system.display.store_argument import StoreArgument
-from laila.system.servers.server_clock import ServerClock
-from laila.system.subscriptions import Subscription, Wake
+from laila.system.runtime.subscriptions import Subscription, Wake
 
 T = TypeVar("T")
 

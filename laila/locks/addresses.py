@@ -10,7 +10,7 @@ from __future__ import annotations
 import re
 
 from laila.errors import BadConfig
-from laila.system.servers.server_address import quoted, split
+from laila.servers.server_address import quoted, split
 
 _MANGLED = re.compile(r"""[\s'"]$|\s#|\$[A-Z_{(]""")  # not `$user`, which a search path may have
 

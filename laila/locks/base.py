@@ -38,11 +38,11 @@ from laila.locks.callers import (
     node_name,
     shares_thread,
 )
-from laila.system import forks
 from laila.system.clock import SYSTEM, Clock
 from laila.system.closable import Closable
 from laila.system.name_rules import check_name
-from laila.system.servers.interrupts import clean_up, clean_up_briefly, is_interrupted, note_answer
+from laila.system.runtime import forks
+from laila.system.runtime.interrupts import clean_up, clean_up_briefly, is_interrupted, note_answer
 
 __all__ = ["Deadline", "Hold", "Holder", "Lock", "LockCapabilities", "LockService", "node_name"]
 

@@ -33,8 +33,8 @@ from laila.locks.callers import holder_record
 from laila.locks.etcd_gateway import EtcdAddress, EtcdGateway, from_base64, to_base64
 from laila.locks.leases import LEASED, Lease, LeasedHold, LeasedRequests
 from laila.locks.lock_server import ServerSettings
+from laila.servers.server_address import client_library
 from laila.system.clock import SYSTEM, Clock
-from laila.system.servers.server_address import client_library
 
 WATCH_RETRY_INTERVAL = 0.05
 """Seconds before the same key is watched again: a watch may end at once when a server or a proxy cuts it."""

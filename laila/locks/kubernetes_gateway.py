@@ -22,11 +22,11 @@ from urllib.parse import parse_qsl, urlsplit
 
 from laila.errors import BadConfig, LockUnavailable
 from laila.locks.lock_server import first_cause
+from laila.servers.server_address import ServerAddress, client_library, one_line
 from laila.system.clock import SYSTEM, Clock
 from laila.system.files.paths import expanded
 from laila.system.host_port import format_address
-from laila.system.jitter import jitter
-from laila.system.servers.server_address import ServerAddress, client_library, one_line
+from laila.system.runtime.jitter import jitter
 
 Object = dict[str, Any]
 EXAMPLE = "kubernetes://NAMESPACE?context=NAME"

@@ -37,7 +37,7 @@ from laila.locks.kubernetes_queue import (
     version_of,
 )
 from laila.system.clock import SYSTEM, Clock
-from laila.system.jitter import jitter
+from laila.system.runtime.jitter import jitter
 
 WATCH_SECONDS = 20
 """The duration of one watch. The thread ends after a watch when no waiter is left."""

@@ -29,7 +29,7 @@ from laila.errors import LockUnavailable
 from laila.locks.base import Deadline, Hold, Lock, LockCapabilities
 from laila.locks.lock_server import ActiveRequests, ServerSettings
 from laila.system.clock import Clock
-from laila.system.servers.interrupts import clean_up
+from laila.system.runtime.interrupts import clean_up
 
 LEASED = LockCapabilities(leased=True, survives_holder_pause=False)
 VALID_FRACTION = 0.9

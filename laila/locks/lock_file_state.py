@@ -48,8 +48,8 @@ from laila.system.clock import SYSTEM, Clock
 from laila.system.files.bounded_calls import BoundedCalls
 from laila.system.files.durable_files import fdatasync, try_flock
 from laila.system.files.revalidation import MISSING, SMB, listed_inode, revalidate
-from laila.system.green_threads import threads_are_green
-from laila.system.mutex import interrupt_ends_waits
+from laila.system.runtime.green_threads import threads_are_green
+from laila.system.runtime.mutex import interrupt_ends_waits
 
 _LOCKS = Path("/proc/locks")
 _NFS3 = "nfs"

@@ -8,8 +8,8 @@ from typing import Generic, TypeVar
 
 from laila.errors import BadConfig
 from laila.locks.addresses import require_intact
+from laila.servers.server_address import one_line, split
 from laila.system.clock import SYSTEM, Clock
-from laila.system.servers.server_address import one_line, split
 
 Request = TypeVar("Request")
 MAX_PREFIX = 200

@@ -32,11 +32,11 @@ from pathlib import Path
 
 from laila.errors import LockRefused, LockUnavailable, StorageError
 from laila.locks.callers import Holder, printable_line
-from laila.system import forks
 from laila.system.files.durable_files import drop_cached, hand_over, identity, open_or_create, share
 from laila.system.files.mounts import ONE_KERNEL, mount_of
 from laila.system.files.record_locks import OPEN_FLAGS, RecordLock
 from laila.system.files.revalidation import SMB, revalidate
+from laila.system.runtime import forks
 
 READ_ONLY = (errno.EROFS, errno.EACCES, errno.EPERM)
 _NO_LOCKS = (errno.ENOLCK, errno.ENOSYS, errno.EOPNOTSUPP, errno.EINVAL)

@@ -40,10 +40,8 @@ from laila.locks.base import Deadline, Hold, Holder, Lock, LockCapabilities, Loc
 from laila.locks.callers import holder_record
 from laila.locks.leases import LEASED, RENEWALS_PER_LEASE, Lease, LeaseRenewer
 from laila.locks.lock_server import ActiveRequests, ServerSettings
-from laila.system.clock import SYSTEM, Clock
-from laila.system.servers.interrupts import clean_up
-from laila.system.servers.postgres_schemas import begin_creation, has_lock_table
-from laila.system.servers.postgres_session import (
+from laila.servers.postgres_schemas import begin_creation, has_lock_table
+from laila.servers.postgres_session import (
     LOCK_TIMED_OUT,
     MAX_CONNECTIONS,
     SLICE,
@@ -54,7 +52,9 @@ from laila.system.servers.postgres_session import (
     PostgresSessions,
     lost_client_settings,
 )
-from laila.system.servers.server_address import UnsuitableServerError, client_library, split
+from laila.servers.server_address import UnsuitableServerError, client_library, split
+from laila.system.clock import SYSTEM, Clock
+from laila.system.runtime.interrupts import clean_up
 
 MAX_IDLE_CONNECTIONS = 4
 """Maximum number of idle connections that are kept for the next hold."""

@@ -39,9 +39,9 @@ from laila.locks.base import Deadline, Holder, Lock, LockService
 from laila.locks.callers import holder_record
 from laila.locks.leases import LEASED, RENEWALS_PER_LEASE, LeasedHold, LeasedRequests
 from laila.locks.lock_server import ServerSettings
+from laila.servers.redis_client import Command, RedisClient, RedisReply
+from laila.servers.server_address import UnsuitableServerError, client_library
 from laila.system.clock import SYSTEM, Clock
-from laila.system.servers.redis_client import Command, RedisClient, RedisReply
-from laila.system.servers.server_address import UnsuitableServerError, client_library
 
 TOMBSTONE_SECONDS = 1000
 """How long a tombstone is kept: longer than Linux retransmits a TCP segment by default (tcp_retries2: 925 s)."""

@@ -59,7 +59,7 @@ from laila.pools.base import Pool
 from laila.pools.schemes import server_kind
 from laila.system.clock import SYSTEM, Clock
 from laila.system.files.reserve import is_full
-from laila.system.keyring import Secret, cluster_keyring
+from laila.trust.keyring import Secret, cluster_keyring
 
 MAX_PATIENCE = 1.0
 """Seconds after which a call is also sent to the next node. A short `ttl` shortens them to a tenth of itself."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from laila.peering.futures import Future, FutureGroup, Status
+from laila.net.futures import Future, FutureGroup, Status
 
 __all__ = ["exception", "result", "status", "wait"]
 

@@ -18,6 +18,8 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from laila.errors import BadConfig
+from laila.net.callers import REPLICA_SERVICE
+from laila.net.limits import Limits
 from laila.node import default_pool, settings
 from laila.node.pools import POOL_KINDS, PoolConfig
 from laila.node.pools import pools as read_pools
@@ -25,15 +27,13 @@ from laila.node.replicas import ReplicaConfig, check_pools
 from laila.node.replicas import replicas as read_replicas
 from laila.node.settings import InvalidSetting, ListenAddress, PeerSource, nearest
 from laila.peering.access_rules import PEER_LIST, RELAY, SERVICE_PREFIX, AccessRules
-from laila.peering.callers import REPLICA_SERVICE
-from laila.peering.limits import Limits
 from laila.pools.pool_registry import ALPHA
 from laila.system.files.paths import local_path
 from laila.system.files.text_files import read_text
-from laila.system.identity import state_home
-from laila.system.secret import CONTAINER_SECRET, require_private
 from laila.system.tables import parse_toml
 from laila.system.variables import refuse_misspelled
+from laila.trust.identity import state_home
+from laila.trust.secret import CONTAINER_SECRET, require_private
 
 # ruff: noqa: RUF009  # `_key` returns a dataclass field
 CONFIG_ENV = "LAILA_CONFIG"

@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import Any
 
 from laila.errors import BadConfig, Unreachable
+from laila.net.transport.tcp import Listener
 from laila.node import logs, preflight
 from laila.node.config import NodeConfig
 from laila.node.discovery import Discovery
@@ -36,7 +37,6 @@ from laila.node.spools import add_spools
 from laila.node.status import NodeStatus, routes, write_problem
 from laila.node.stopping import StopGuard
 from laila.peering.policy import Policy
-from laila.peering.transport.tcp import Listener
 from laila.pools.pool_registry import ALPHA
 from laila.pools.schemes import SERVER_KINDS
 from laila.system import startup

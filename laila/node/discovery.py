@@ -14,8 +14,8 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from laila.errors import AuthenticationFailed
+from laila.net.dialer import Dialer, DialerState
 from laila.node.settings import ListenAddress, PeerSource
-from laila.peering.dialer import Dialer, DialerState
 
 log = logging.getLogger("laila.node.discovery")
 

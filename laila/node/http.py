@@ -22,8 +22,8 @@ from dataclasses import dataclass, field
 from functools import partial
 from http import HTTPStatus
 
-from laila.peering.transport.tcp import bind
-from laila.system.keyring import Keyring
+from laila.net.transport.tcp import bind
+from laila.trust.keyring import Keyring
 
 log = logging.getLogger("laila.node.http")
 

@@ -16,7 +16,7 @@ from collections.abc import Sequence
 from datetime import UTC, datetime
 from typing import Any
 
-from laila.peering.events import Events
+from laila.net.events import Events
 from laila.system.display.formatting import plain
 
 log = logging.getLogger("laila.node.links")

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from laila.errors import BadConfig
+from laila.net.limits import memory
 from laila.node.settings import (
     ListenAddress,
     alternatives,
@@ -26,13 +27,12 @@ from laila.node.settings import (
     text_of,
     within,
 )
-from laila.peering.limits import memory
 from laila.pools.schemes import SERVER_KINDS, open_server_pool
 from laila.replication.addresses import DEFAULT_STORE, SCHEME, NodesAddress, is_node
+from laila.servers.server_address import has_password
 from laila.system import units
 from laila.system.files.text_files import read_text
-from laila.system.secret import MAX_FILE_BYTES, require_private
-from laila.system.servers.server_address import has_password
+from laila.trust.secret import MAX_FILE_BYTES, require_private
 
 if TYPE_CHECKING:
     from laila.pools.base import Pool

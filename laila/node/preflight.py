@@ -13,15 +13,15 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from laila.errors import BadConfig, LailaError
+from laila.net.transport.tcp import bind
 from laila.node.config import NodeConfig
 from laila.node.pools import PoolConfig, open_pool
 from laila.node.secrets import NodeSecrets
-from laila.peering.transport.tcp import bind
 from laila.pools.schemes import SERVER_KINDS
 from laila.system.files.container_storage import is_erased_by_restart
 from laila.system.files.mounts import mount_of
 from laila.system.files.volume_verdict import VolumeGuard
-from laila.system.identity import KEY_FILE, Identity
+from laila.trust.identity import KEY_FILE, Identity
 
 _ADVICE = {
     errno.EACCES: "grant this user permission, or choose another path",

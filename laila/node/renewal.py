@@ -23,7 +23,7 @@ from laila.replication.storage.directory import Directory
 from laila.stores import rows
 from laila.stores.rows import ARTIFACTS
 from laila.stores.shared import certificate_file
-from laila.system.keyring import Keyring
+from laila.trust.keyring import Keyring
 
 if TYPE_CHECKING:
     from laila.peering.policy import Policy

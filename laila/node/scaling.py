@@ -21,9 +21,9 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
 from laila.errors import BadConfig, LailaError, Unreachable
+from laila.net.transport.tcp import UNRESOLVED
 from laila.node.replicas import ServedReplica
 from laila.node.settings import ListenAddress
-from laila.peering.transport.tcp import UNRESOLVED
 from laila.replication.addresses import node_address
 from laila.replication.raft.messages import MAX_MEMBERS, Membership, membership_from_wire
 

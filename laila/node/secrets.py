@@ -16,19 +16,19 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from laila.errors import BadConfig, LailaError
+from laila.net.dialer import DialerState
 from laila.node.http import Route
 from laila.node.status import json_response
-from laila.peering.dialer import DialerState
 from laila.system.clock import NEGLIGIBLE, Pace
-from laila.system.keyring import RELOAD_INTERVAL, Keyring, ReloadingKeyring, Role, role_of
+from laila.trust.keyring import RELOAD_INTERVAL, Keyring, ReloadingKeyring, Role, role_of
 
 if TYPE_CHECKING:
     from laila.coordination.table import Table
+    from laila.net.transport.link import Link
     from laila.node.config import NodeConfig
     from laila.node.renewal import TableRenewal
     from laila.node.replicas import ServedReplica
     from laila.node.status import NodeStatus
-    from laila.peering.transport.link import Link
 
 log = logging.getLogger("laila.node.secrets")
 

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from laila.errors import BadConfig
-from laila.peering.limits import GIB, MIB, Limits, memory
+from laila.net.limits import GIB, MIB, Limits, memory
 from laila.system import units
 from laila.system.files.paths import expanded, local_path
 from laila.system.host_port import WILDCARDS, format_address, split_address

@@ -10,7 +10,7 @@ from laila.node.replicas import ServedReplica
 from laila.peering.policy import Policy
 from laila.pools.schemes import SERVER_KINDS
 from laila.system.files.mounts import mount_of
-from laila.system.spool import Spool
+from laila.system.memory.spool import Spool
 
 _FILESYSTEM = "filesystem"
 

@@ -24,15 +24,15 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from laila.errors import LailaError
+from laila.net.dialer import DialerState
+from laila.net.stats import BOUNDS, Stats
 from laila.node.http import Response, Route
-from laila.peering.dialer import DialerState
-from laila.peering.stats import BOUNDS, Stats
 from laila.pools.base import Pool
 from laila.replication.states import STATES
 from laila.system.clock import CachedGauge
-from laila.system.concurrency import in_parallel
 from laila.system.files.bounded_calls import BoundedCalls, NoResponse
 from laila.system.files.durable_files import storage_error
+from laila.system.runtime.concurrency import in_parallel
 
 if TYPE_CHECKING:
     from prometheus_client import Metric

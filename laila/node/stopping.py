@@ -21,8 +21,8 @@ from laila.errors import LailaError
 from laila.node.http import Response, Route
 from laila.node.status import NodeStatus, disk_problems, json_response
 from laila.replication.states import BEHIND, BLANK, NO_QUORUM, OK
-from laila.system.concurrency import in_parallel
-from laila.system.keyring import Keyring
+from laila.system.runtime.concurrency import in_parallel
+from laila.trust.keyring import Keyring
 
 if TYPE_CHECKING:
     from laila.node.replicas import ServedReplica

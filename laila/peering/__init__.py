@@ -1,5 +1,4 @@
-"""Communication between nodes: policies, peers, links, and the protocol between them.
+"""Processes that serve each other's memory: policies, peers, and the answers to a peer's requests.
 
-`verbs/` has the calls on entries, `transport/` the links, and `wire/` their protocol, without I/O. The package may
-import `pools`, `system` and `codec`. Start reading at `policy.py`, and then at `verbs/memory_api.py`.
+Start reading at `policy.py`, and then at `request_handler.py`.
 """

@@ -24,7 +24,7 @@ from dataclasses import dataclass
 from functools import lru_cache
 
 from laila.errors import AccessDenied, BadConfig
-from laila.peering.callers import Caller
+from laila.net.callers import Caller
 from laila.pools.ids import has_name, is_node_id
 
 SERVICE_PREFIX = "service:"

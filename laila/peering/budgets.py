@@ -10,14 +10,14 @@ from typing import TypeVar
 
 from laila.codec import Encoded
 from laila.codec.msgpack_head import tokens
+from laila.entries.keyed_executor import Postponed, leave_workers, may_wait
 from laila.errors import Busy, Corrupt, LimitExceeded, ProtocolError
-from laila.peering.limits import MIB, Limits
-from laila.peering.transport.memory_budget import MemoryBudget, MemoryClaim
-from laila.peering.transport.multiplexer import Multiplexer
-from laila.peering.verbs.keyed_executor import Postponed, leave_workers, may_wait
-from laila.peering.wire.frames import MAX_INLINE
-from laila.system.activity import checkpoint
-from laila.system.buffers import MAP_FROM, MemoryReservation, counted, in_memory
+from laila.net.limits import MIB, Limits
+from laila.net.transport.memory_budget import MemoryBudget, MemoryClaim
+from laila.net.transport.multiplexer import Multiplexer
+from laila.net.wire.frames import MAX_INLINE
+from laila.system.memory.buffers import MAP_FROM, MemoryReservation, counted, in_memory
+from laila.system.runtime.activity import checkpoint
 
 T = TypeVar("T")
 

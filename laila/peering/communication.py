@@ -8,6 +8,9 @@ from collections.abc import Callable, Collection, Sequence
 from typing import TYPE_CHECKING, cast
 
 from laila.codec import Encoded
+from laila.entries.call_future import CallFuture
+from laila.entries.keyed_executor import KeyedExecutor
+from laila.entries.pool_operations import persist
 from laila.errors import (
     AccessDenied,
     BadConfig,
@@ -16,31 +19,28 @@ from laila.errors import (
     DeadlineExceeded,
     LailaError,
 )
+from laila.net.futures import Future
+from laila.net.limits import Limits
+from laila.net.network import Network
+from laila.net.peer_table import PeerTable
+from laila.net.stats import Stats
+from laila.net.transport.link import Link
+from laila.net.transport.memory_budget import MemoryBudget
+from laila.net.transport.multiplexer import Multiplexer
+from laila.net.transport.tcp import Listener
 from laila.peering.access_rules import AccessRules
 from laila.peering.budgets import AnswerBudget
-from laila.peering.futures import Future
-from laila.peering.limits import Limits
-from laila.peering.network import Network
 from laila.peering.peer import Peer
-from laila.peering.peer_table import PeerTable
 from laila.peering.request_handler import RequestHandler
 from laila.peering.services import Services
-from laila.peering.stats import Stats
-from laila.peering.transport.link import Link
-from laila.peering.transport.memory_budget import MemoryBudget
-from laila.peering.transport.multiplexer import Multiplexer
-from laila.peering.transport.tcp import Listener
-from laila.peering.verbs.call_future import CallFuture
-from laila.peering.verbs.keyed_executor import KeyedExecutor
-from laila.peering.verbs.pool_operations import persist
 from laila.pools.pool_registry import PoolRegistry
-from laila.system.buffers import private
 from laila.system.host_port import split_address
-from laila.system.identity import Identity
-from laila.system.keyring import Secret
+from laila.system.memory.buffers import private
+from laila.trust.identity import Identity
+from laila.trust.keyring import Secret
 
 if TYPE_CHECKING:
-    from laila.system.spool import Spool
+    from laila.system.memory.spool import Spool
 
 _listening: weakref.WeakValueDictionary[str, Communication] = weakref.WeakValueDictionary()
 """The nodes of this process that have listened, by id."""

@@ -6,11 +6,11 @@ from collections.abc import Callable, ItemsView, Iterator, KeysView, Mapping, Va
 from typing import Any, Unpack
 
 from laila.codec import Encoded
+from laila.entries.call_future import CallFuture
+from laila.entries.memory_api import Target
+from laila.entries.versioned_calls import NOT_GIVEN, NotGiven
 from laila.errors import BadValue
 from laila.peering import policy
-from laila.peering.verbs.call_future import CallFuture
-from laila.peering.verbs.memory_api import Target
-from laila.peering.verbs.versioned_calls import NOT_GIVEN, NotGiven
 from laila.pools.entries import Entry, Origin, constant, with_origin
 from laila.pools.ids import MEMBERS, split_reference
 from laila.pools.manifest_index import list_record

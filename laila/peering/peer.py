@@ -6,16 +6,16 @@ from functools import partial
 from typing import Any, NoReturn, Protocol
 
 from laila.codec import Encoded
+from laila.entries.call_future import CallFuture
+from laila.entries.memory_api import MemoryApi
+from laila.entries.replaced_fields import ReplacedEntries
+from laila.entries.requests import request_of, versioned_request_of
+from laila.entries.versioned_calls import VersionedFuture
 from laila.errors import (
     BadValue,
     UnsupportedType,
 )
-from laila.peering.remote_nodes import LinkedNode, NodeOwner, RelayedNode, RemoteNode
-from laila.peering.verbs.call_future import CallFuture
-from laila.peering.verbs.memory_api import MemoryApi
-from laila.peering.verbs.replaced_fields import ReplacedEntries
-from laila.peering.verbs.requests import request_of, versioned_request_of
-from laila.peering.verbs.versioned_calls import VersionedFuture
+from laila.net.remote_nodes import LinkedNode, NodeOwner, RelayedNode, RemoteNode
 from laila.pools.ids import has_name
 
 

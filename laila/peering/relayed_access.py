@@ -10,13 +10,13 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from laila.codec import Buffer
+from laila.entries.table_operations import TABLE_SERVICE, TableRequest
+from laila.entries.versioned_operations import SERVICE, VersionedRequest
 from laila.errors import UnknownPool
+from laila.net.callers import Caller
+from laila.net.wire.messages import INVOKE, PEERS, POOLS, WRITES, Call, arguments_of
 from laila.peering.access_rules import AccessRules
-from laila.peering.callers import Caller
 from laila.peering.services import Services
-from laila.peering.verbs.table_operations import TABLE_SERVICE, TableRequest
-from laila.peering.verbs.versioned_operations import SERVICE, VersionedRequest
-from laila.peering.wire.messages import INVOKE, PEERS, POOLS, WRITES, Call, arguments_of
 from laila.pools.ids import is_random_id
 from laila.pools.pool_registry import PoolRegistry
 

@@ -34,7 +34,7 @@ from laila.pools.backend import (
 )
 from laila.pools.entries import record_digest
 from laila.pools.ids import application_entry, split_application_entry
-from laila.system.subscriptions import ANY_KEY, Feed, Notifications
+from laila.system.runtime.subscriptions import ANY_KEY, Feed, Notifications
 
 
 def backend_of(whole: Backend, application: str) -> Backend:

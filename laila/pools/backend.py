@@ -27,11 +27,11 @@ from laila.errors import (
     StorageError,
 )
 from laila.system.clock import SYSTEM
-from laila.system.subscriptions import Feed, Subscription, Wake
+from laila.system.runtime.subscriptions import Feed, Subscription, Wake
 
 if TYPE_CHECKING:
-    from laila.system.display.store_argument import StoreArgument
-    from laila.system.spool import Spool
+    from laila.servers.store_argument import StoreArgument
+    from laila.system.memory.spool import Spool
 
 T = TypeVar("T")
 

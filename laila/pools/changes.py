@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 
 from laila.codec import Encoded
 from laila.pools.backend import Backend, Served, Shared
-from laila.system.subscriptions import Feed, Subscriptions
+from laila.system.runtime.subscriptions import Feed, Subscriptions
 
 _FINGERPRINT_FROM = 1 << 16
 """Bytes from which reading a watched record again costs more than asking for its fingerprint."""

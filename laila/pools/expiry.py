@@ -31,10 +31,10 @@ from laila.pools.entries import EXPIRING, MAX_TIME, deadline_of, retention_of, w
 from laila.pools.ids import COPY, EXPIRY, pin_key, split_application_entry, split_reference
 from laila.pools.listing import deadlines, matching
 from laila.pools.variable_index import RecordStore, VariableIndex
-from laila.system import forks
+from laila.servers.server_clock import ServerClock
 from laila.system.clock import Clock, Pace
 from laila.system.name_rules import is_application_name
-from laila.system.servers.server_clock import ServerClock
+from laila.system.runtime import forks
 
 Items = Sequence[tuple[str, Encoded]]
 

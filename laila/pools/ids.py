@@ -1,4 +1,4 @@
-"""Ids: random for entries, and derived from the name for nicknames. Those of nodes come from `system/identity.py`.
+"""Ids: random for entries, and derived from the name for nicknames. Those of nodes come from `trust/identity.py`.
 
 Nicknames use the scheme of the public LAILA library, so that existing data keeps its ids.
 """

@@ -17,10 +17,10 @@ from laila.errors import BadValue, Corrupt
 from laila.pools.backend import Backend, EntrySummary, Peek, Searchable
 from laila.pools.entries import EXPIRING, MAX_TIME, Origin, origin_of, record_header
 from laila.pools.ids import is_random_id, split_reference
-from laila.system.activity import checkpoint
-from laila.system.buffers import foreseen, uncounted
 from laila.system.display import formatting
 from laila.system.display.prompt import Facts, HtmlRepr
+from laila.system.memory.buffers import foreseen, uncounted
+from laila.system.runtime.activity import checkpoint
 
 _BATCH = 200
 _BATCH_BYTES = 4 << 20

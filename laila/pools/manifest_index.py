@@ -113,7 +113,7 @@ from laila.pools.listing import (
     summary_of,
 )
 from laila.pools.variable_index import check_id
-from laila.system.buffers import same
+from laila.system.memory.buffers import same
 
 if TYPE_CHECKING:
     from laila.pools.base import Pool

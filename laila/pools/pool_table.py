@@ -31,10 +31,10 @@ from laila.pools.changes import Changes
 from laila.pools.entries import record_digest
 from laila.pools.expiry import recent_time
 from laila.pools.ids import TABLE_ROW
-from laila.system.buffers import readonly_view
+from laila.servers.server_clock import ServerClock
 from laila.system.clock import Clock
-from laila.system.servers.server_clock import ServerClock
-from laila.system.subscriptions import Subscription, Wake
+from laila.system.memory.buffers import readonly_view
+from laila.system.runtime.subscriptions import Subscription, Wake
 
 FORMAT = b"table 1"
 IDENTITY = "table/identity"

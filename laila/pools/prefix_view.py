@@ -39,13 +39,13 @@ from laila.pools.backend import (
 )
 from laila.pools.entries import record_digest
 from laila.pools.listing import candidates, entry_summaries, listed_name, summary_of
-from laila.system.activity import checkpoint
-from laila.system.buffers import uncounted
 from laila.system.clock import PAUSE_FACTOR, SYSTEM, Pace
-from laila.system.forks import unlocked_in_child
-from laila.system.mutex import new_mutex
-from laila.system.subscriptions import ANY_KEY
-from laila.system.timers import call_later
+from laila.system.memory.buffers import uncounted
+from laila.system.runtime.activity import checkpoint
+from laila.system.runtime.forks import unlocked_in_child
+from laila.system.runtime.mutex import new_mutex
+from laila.system.runtime.subscriptions import ANY_KEY
+from laila.system.runtime.timers import call_later
 
 if TYPE_CHECKING:
     from laila.pools.base import Pool

@@ -26,10 +26,10 @@ from typing import Any, BinaryIO, cast
 from laila.codec import Buffer, Encoded, nbytes_of
 from laila.errors import Corrupt
 from laila.pools.backend import PEEK, Peek
-from laila.system import buffers
 from laila.system.files.durable_files import fdatasync, open_directory, start_writing, write_all
 from laila.system.files.extents import Extent, pieces_of
 from laila.system.files.record_layout import ALIGNMENT, FIXED, buffer_positions
+from laila.system.memory import buffers
 
 MAX_STEM = 128
 """Longest encoded file name; for longer keys the name is a hash."""

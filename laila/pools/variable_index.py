@@ -51,7 +51,7 @@ from laila.pools.ids import (
     split_reference,
 )
 from laila.pools.lineage import time_of
-from laila.system.buffers import uncounted
+from laila.system.memory.buffers import uncounted
 
 MAX_PER_CALL = 2 * MAX_VERSIONS
 """The maximum number of versions that one call may process. For a pool in memory the I/O thread does this work."""

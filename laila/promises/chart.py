@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from laila.errors import BadConfig
 from laila.lab.topology import KubernetesSpec, NodeSpec, Topology
-from laila.peering.limits import Limits
+from laila.net.limits import Limits
 from laila.system.files.shipped import CHART
 
 RELEASE = "laila"

@@ -17,10 +17,10 @@ from laila.lab.drivers.compose import file as compose_file
 from laila.lab.drivers.compose.file import Table
 from laila.lab.topology import ComposeSpec
 from laila.promises.inventory import FileReview
-from laila.system.authorities import credential
 from laila.system.files.text_files import decode
-from laila.system.keyring import Role, role_of
-from laila.system.secret import check_secret
+from laila.trust.authorities import credential
+from laila.trust.keyring import Role, role_of
+from laila.trust.secret import check_secret
 
 CREDENTIALS = {"laila_write_credential": Role.WRITE, "laila_read_credential": Role.READ}
 """The secrets of a project that hold the credentials of its applications."""

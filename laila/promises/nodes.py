@@ -12,8 +12,8 @@ from typing import Protocol, cast
 
 from laila.errors import BadConfig
 from laila.lab.topology import FileSpec, NodeSpec, Topology, check_name
+from laila.net.callers import REPLICA_SERVICE
 from laila.peering.access_rules import RELAY
-from laila.peering.callers import REPLICA_SERVICE
 from laila.pools.pool_registry import ALPHA
 from laila.promises.inventory import Inventory, PoolInventory, Surroundings
 

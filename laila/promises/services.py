@@ -11,7 +11,7 @@ from typing import Any
 from laila.errors import BadConfig
 from laila.lab.drivers.deployment import Application
 from laila.replication.addresses import SCHEME
-from laila.system.secret import CONTAINER_SECRET
+from laila.trust.secret import CONTAINER_SECRET
 
 Table = dict[str, Any]
 _RUNS_NODE = re.compile(r"(^|[\s/;&])laila(\.cli\.main)?\s+node(\s|$)")

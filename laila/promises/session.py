@@ -41,10 +41,10 @@ from laila.promises.nodes import (
 from laila.promises.services import runs_node
 from laila.promises.summary import summarize
 from laila.promises.thresholds import LailaThresholds
-from laila.system.concurrency import in_parallel, wait_until
 from laila.system.display import terminal
 from laila.system.files.shipped import PACKAGE, fingerprint_of
 from laila.system.grouping import grouped
+from laila.system.runtime.concurrency import in_parallel, wait_until
 from laila.system.tables import build
 from laila.version import full_version
 

@@ -35,7 +35,7 @@ from laila.promises.stand_ins import hooks_on, replica_storage, volume_storage
 from laila.promises.system import DETECTION_MARGIN, LailaSystem
 from laila.promises.thresholds import SHORT, LailaThresholds
 from laila.promises.verdicts import undecided_promises
-from laila.system.authorities import credential
+from laila.trust.authorities import credential
 
 SHORT_DEAD_AFTER = 2.0
 """Seconds of silence after which a node of the main job gives up a link."""

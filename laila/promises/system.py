@@ -11,6 +11,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, ClassVar
 
+from laila.entries.versioned_operations import SERVICE as VERSIONS
 from laila.errors import BadConfig
 from laila.lab import workloads
 from laila.lab.drivers.deployment import REAL_STORAGE_VARIABLE
@@ -28,7 +29,6 @@ from laila.lab.topology import (
     VolumeSpec,
 )
 from laila.lab.topology.image_recipe import ImageRecipe
-from laila.peering.verbs.versioned_operations import SERVICE as VERSIONS
 from laila.promises import SYSTEM_NAME, chart, steps
 from laila.promises.images import NODE, VOLUMES
 from laila.promises.inventory import Inventory, Surroundings

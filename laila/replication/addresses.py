@@ -21,7 +21,7 @@ from pathlib import Path
 from urllib.parse import quote, unquote
 
 from laila.errors import BadConfig
-from laila.system.display.store_argument import StoreArgument
+from laila.servers.store_argument import StoreArgument
 from laila.system.files.paths import expanded
 from laila.system.host_port import split_address
 from laila.system.name_rules import check_application_name

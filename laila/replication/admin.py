@@ -43,7 +43,7 @@ from laila.replication.member.requests import store_id
 from laila.replication.protocol import ANY, GetStatus, Request
 from laila.replication.raft.messages import MAX_MEMBERS, MemberInfo, Membership, membership_from_wire
 from laila.replication.states import BEHIND, BLANK, FOREIGN, OK, REBUILDING, UNREACHABLE
-from laila.system.concurrency import in_parallel
+from laila.system.runtime.concurrency import in_parallel
 
 Progress = Callable[[str], object]
 _LOST = (

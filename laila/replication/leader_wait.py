@@ -19,8 +19,8 @@ from typing import Any
 from laila.replication import timeouts
 from laila.replication.client import Client
 from laila.replication.protocol import Request
-from laila.system.mutex import new_mutex
-from laila.system.subscriptions import Subscription, Wake
+from laila.system.runtime.mutex import new_mutex
+from laila.system.runtime.subscriptions import Subscription, Wake
 
 
 class LeaderWait:

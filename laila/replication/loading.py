@@ -24,11 +24,11 @@ from laila.replication.protocol import ANY, Request
 from laila.replication.storage.values import READING
 from laila.replication.transport import Attempt, Transport
 from laila.replication.window import Flight, Window
-from laila.system import buffers
-from laila.system.activity import checkpoint
 from laila.system.files.durable_files import closing
 from laila.system.files.extents import Extent
-from laila.system.spool import Placement, Spool
+from laila.system.memory import buffers
+from laila.system.memory.spool import Placement, Spool
+from laila.system.runtime.activity import checkpoint
 
 if TYPE_CHECKING:
     from laila.replication.service import ReplicaService

@@ -49,7 +49,7 @@ from laila.replication.storage import former_members
 from laila.replication.storage.directory import Directory
 from laila.system.files import mounts
 from laila.system.files.durable_files import reported
-from laila.system.jitter import jitter
+from laila.system.runtime.jitter import jitter
 
 _TOKEN = 8
 """A lock file has two tokens of this size: the owner of the last turn, and one that changes with the rows."""

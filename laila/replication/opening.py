@@ -10,7 +10,7 @@ import time
 from collections.abc import Iterator
 
 from laila.errors import BadConfig, Closed, LailaError, MixedReplicas, NotLeader, QuorumLost, UnknownService
-from laila.peering.owners import NetworkOwner, network_of
+from laila.net.owners import NetworkOwner, network_of
 from laila.replication import timeouts
 from laila.replication.addresses import Replicas, addresses_of, is_node, replicas_command
 from laila.replication.admin import Admin
@@ -19,8 +19,8 @@ from laila.replication.local import LocalTransport
 from laila.replication.protocol import ANY, View
 from laila.replication.raft.messages import Membership, membership_from_wire
 from laila.replication.remote import RemoteTransport
-from laila.system.forks import unlocked_in_child
-from laila.system.keyring import Secret
+from laila.system.runtime.forks import unlocked_in_child
+from laila.trust.keyring import Secret
 
 
 def open_client(

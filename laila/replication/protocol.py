@@ -37,8 +37,8 @@ from laila.replication.commands import (
 )
 from laila.replication.raft.messages import MAX_MEMBERS, Address, AppendRequest, Id, Membership, Message
 from laila.system.files.extents import Extent
-from laila.system.keyring import Role
 from laila.system.records import without_defaults
+from laila.trust.keyring import Role
 
 ANY = ""
 """In place of a store's id: whichever store the member belongs to."""

@@ -23,8 +23,8 @@ from laila.replication.commands import ABSENT, FILE, FILE_SUFFIX, Row
 from laila.replication.leader_wait import LeaderWait
 from laila.replication.loading import Allocate
 from laila.replication.protocol import ANY, AwaitRow, GetStatus
-from laila.system import buffers
-from laila.system.subscriptions import Subscription, Wake
+from laila.system.memory import buffers
+from laila.system.runtime.subscriptions import Subscription, Wake
 
 ROW = b"r"
 """Begins the key of every row that is not an artifact."""

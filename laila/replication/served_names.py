@@ -13,12 +13,12 @@ from dataclasses import replace
 from typing import Any, NamedTuple
 
 from laila.errors import BadConfig, LailaError, Unreachable
-from laila.peering.network import Network
-from laila.peering.remote_nodes import LinkedNode
+from laila.net.network import Network
+from laila.net.remote_nodes import LinkedNode
 from laila.replication import timeouts
 from laila.replication.addresses import NodesAddress
 from laila.replication.links import Links
-from laila.system.keyring import Secret
+from laila.trust.keyring import Secret
 
 
 class ServedPool(NamedTuple):

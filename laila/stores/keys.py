@@ -8,11 +8,11 @@ from typing import TYPE_CHECKING
 from laila.artifacts import Signer, TrustSet, default_identity
 from laila.artifacts.trust import CertifiedKey
 from laila.errors import Denied, UntrustedSigner
-from laila.system.keyring import Secret, cluster_keyring
+from laila.trust.keyring import Secret, cluster_keyring
 
 if TYPE_CHECKING:
-    from laila.system.display.store_argument import StoreArgument
-    from laila.system.identity import Identity
+    from laila.servers.store_argument import StoreArgument
+    from laila.trust.identity import Identity
 
 SAMPLE = 16
 """The number of artifacts that show to which cluster a store belongs."""

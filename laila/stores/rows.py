@@ -24,13 +24,13 @@ from laila.coordination.table import ANY_VERSION, FILE_SPACE, StoredRow, Table
 from laila.errors import ArtifactCorrupt, RolledBack
 from laila.stores import lineage
 from laila.stores.keys import SAMPLE, StoreKeys
-from laila.system import buffers
 from laila.system.files.durable_files import reported
 from laila.system.files.maps import map_file
-from laila.system.identity import Identity
-from laila.system.keyring import Secret
+from laila.system.memory import buffers
+from laila.system.memory.scratch import temporary_map
 from laila.system.records import later_release
-from laila.system.scratch import temporary_map
+from laila.trust.identity import Identity
+from laila.trust.keyring import Secret
 
 ARTIFACTS = FILE_SPACE
 REMOVALS = "removed"

@@ -30,7 +30,7 @@ from laila.promises.nodes import CLUSTER, DEFAULT_POOLS, STATE_DIR, STORE
 from laila.replication.pool import ReplicatedPool
 from laila.stores.replicated.store import ReplicatedStore
 from laila.system.host_port import format_address
-from laila.system.secret import check_secret, new_secret
+from laila.trust.secret import check_secret, new_secret
 
 __all__ = ["LailaCluster", "LailaContainer"]
 

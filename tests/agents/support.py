@@ -12,7 +12,7 @@ import pytest
 
 from laila.agents import DistributedAgent
 from laila.artifacts import TrustSet
-from laila.system.identity import Identity
+from laila.trust.identity import Identity
 
 ROOT = Path(__file__).parents[2]
 WAIT_TIMEOUT = 60.0

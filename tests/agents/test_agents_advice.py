@@ -32,8 +32,8 @@ from laila.errors import (
     Unsigned,
     UntrustedSigner,
 )
-from laila.system.identity import Identity
-from laila.system.secret import new_secret
+from laila.trust.identity import Identity
+from laila.trust.secret import new_secret
 from tests.agents.seed import seed_class
 from tests.agents.support import Nodes, flip, ids
 from tests.support.clock import ManualClock

@@ -19,11 +19,11 @@ import pytest
 from laila.agents import DistributedAgent
 from laila.errors import Closed, Denied, LockLost, StorageError, UntrustedSigner
 from laila.stores.shared import store_directory
-from laila.system.authorities import credential
 from laila.system.files.mounts import mount_of
-from laila.system.identity import Identity
-from laila.system.keyring import Role
-from laila.system.secret import new_secret
+from laila.trust.authorities import credential
+from laila.trust.identity import Identity
+from laila.trust.keyring import Role
+from laila.trust.secret import new_secret
 from tests.agents.seed import seed_class
 from tests.agents.support import ids, mounts, task_statuses
 from tests.stores.shared.child import run

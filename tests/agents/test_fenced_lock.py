@@ -13,7 +13,7 @@ from laila.errors import LockLost, LockTimeout
 from laila.locks import FlockService
 from laila.stores.shared.store_locks import StoreLocks
 from laila.system.files.volume_verdict import VolumeGuard
-from laila.system.identity import Identity
+from laila.trust.identity import Identity
 
 
 def opened(directory: Path, timeout: float) -> AgentFiles:

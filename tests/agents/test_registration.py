@@ -34,8 +34,8 @@ from laila.errors import (
 from laila.locks import FlockService
 from laila.locks.volumecheck.probe_directory import keep
 from laila.system.files.volume_verdict import UNSAFE, VolumeVerdict, assess
-from laila.system.identity import Identity
-from laila.system.secret import new_secret
+from laila.trust.identity import Identity
+from laila.trust.secret import new_secret
 from tests.agents.seed import seed_class
 from tests.agents.support import Nodes, flip, ids, mounts
 from tests.stores.shared.child import at_once, run
@@ -136,8 +136,8 @@ import sys
 from laila.agents import DistributedAgent
 from laila.artifacts import TrustSet
 from laila.errors import Denied
-from laila.system.secret import new_secret
-from laila.system.identity import Identity
+from laila.trust.secret import new_secret
+from laila.trust.identity import Identity
 shared, keys, number = sys.argv[1], sys.argv[2], int(sys.argv[3])
 all = [Identity.load_or_create(f"{keys}/{n}") for n in range(6)]
 agent = DistributedAgent("worker", shared, identity=all[number], trust=TrustSet(all), expiry=3600)

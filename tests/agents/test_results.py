@@ -32,7 +32,7 @@ from laila.errors import (
     UnsupportedType,
     UntrustedSigner,
 )
-from laila.system.identity import Identity
+from laila.trust.identity import Identity
 from tests.agents.seed import seed_class
 from tests.agents.support import WAIT_TIMEOUT, Nodes, counted, flip, mounts
 from tests.stores.shared.child import at_once, run

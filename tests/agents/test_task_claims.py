@@ -22,8 +22,8 @@ from laila.errors import (
     Denied,
     LockLost,
 )
-from laila.system.identity import Identity
-from laila.system.secret import new_secret
+from laila.trust.identity import Identity
+from laila.trust.secret import new_secret
 from tests.agents.seed import seed_class
 from tests.agents.support import WAIT_TIMEOUT, counted, flip, ids, task_statuses
 from tests.support.clock import ManualClock

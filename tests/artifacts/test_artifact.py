@@ -13,8 +13,8 @@ import pytest
 from laila.artifacts import Signer, TrustSet, Version, create_maif, default_identity, load_maif, read_head
 from laila.artifacts.artifact import Artifact
 from laila.errors import ArtifactCorrupt, BadName, BadValue, StorageError, UnsupportedType
-from laila.system.identity import Identity, node_id
-from laila.system.secret import new_secret
+from laila.trust.identity import Identity, node_id
+from laila.trust.secret import new_secret
 from tests.support.effort import amount
 
 

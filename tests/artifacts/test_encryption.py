@@ -16,7 +16,7 @@ from laila.artifacts import Artifact, create_maif, default_identity, encryption,
 from laila.cli.main import main
 from laila.errors import ArtifactCorrupt, BadConfig, BadValue, Denied, WeakSecret
 from laila.system.files.mounts import Mount
-from laila.system.secret import new_secret
+from laila.trust.secret import new_secret
 from tests.artifacts import independent
 
 PNG = Path(__file__).parent / "media" / "image.png"

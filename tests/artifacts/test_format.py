@@ -18,7 +18,7 @@ from laila.artifacts.artifact import Artifact
 from laila.artifacts.canonical import MerkleTree
 from laila.artifacts.file_writer import FileOutput
 from laila.artifacts.input_buffer import InputBuffer
-from laila.system.identity import Identity
+from laila.trust.identity import Identity
 from tests.artifacts import independent
 from tests.support.effort import amount
 

@@ -41,7 +41,7 @@ from laila.errors import (
     UntrustedSigner,
     WeakSecret,
 )
-from laila.system.identity import Identity
+from laila.trust.identity import Identity
 from tests.artifacts import independent
 from tests.artifacts.forgery import sealed
 from tests.support.effort import amount
@@ -458,7 +458,7 @@ def test_a_new_version_that_cannot_be_read_back_is_not_published(
 
 
 def test_a_forged_certificate_is_rejected(me: Identity, stranger: Identity) -> None:
-    from laila.system.secret import new_secret
+    from laila.trust.secret import new_secret
 
     secret, other = new_secret(), new_secret()
     for certificate, trusted in ((Signer.of(stranger, secret), True), (Signer.of(stranger, other), False)):

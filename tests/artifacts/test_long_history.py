@@ -18,7 +18,7 @@ from laila.artifacts.reading import read
 from laila.artifacts.verification import Verification
 from laila.artifacts.verified_prefix import MIN_VERSIONS, PrefixCache
 from laila.errors import ArtifactError, UntrustedSigner
-from laila.system.identity import Identity
+from laila.trust.identity import Identity
 from tests.artifacts.forgery import sealed
 from tests.support.effort import amount
 

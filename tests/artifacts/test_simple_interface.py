@@ -25,7 +25,7 @@ from laila.maif import (
     quick_multimodal_maif,
     quick_text_maif,
 )
-from laila.system.identity import Identity
+from laila.trust.identity import Identity
 from tests.artifacts import independent
 
 HERE = Path(__file__).parent

@@ -26,8 +26,8 @@ from laila.backup.tally import RestoreReport
 from laila.codec import Buffer
 from laila.errors import ConditionFailed, Corrupt, LailaError, QuorumLost, UntrustedSigner
 from laila.pools import Pool
-from laila.system.identity import Identity
-from laila.system.keyring import Keyring
+from laila.trust.identity import Identity
+from laila.trust.keyring import Keyring
 from tests.stores.replicated.support import NEW_SECRET, OLD_SECRET, Cluster, artifact
 
 

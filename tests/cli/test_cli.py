@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 from laila.pools.ids import nickname_id
-from laila.system.secret import check_secret
+from laila.trust.secret import check_secret
 from tests.support.ports import free_port
 from tests.support.running_nodes import LAILA, Nodes, Running, environment, laila
 from tests.support.waiting import wait_until
@@ -255,7 +255,7 @@ def test_every_help_has_examples(command: str) -> None:
 
 
 NEVER = "asyncio numpy http docker rich prometheus_client sqlite3 apsw laila.node.daemon laila.lab.run.plan"
-LIGHT = "ssl _ssl cryptography logging email concurrent msgpack laila.peering.wire laila.pools laila.lab"
+LIGHT = "ssl _ssl cryptography logging email concurrent msgpack laila.net.wire laila.pools laila.lab"
 UNNEEDED = {
     "health": LIGHT,
     "peers": LIGHT,

@@ -18,8 +18,8 @@ from laila.connection.opening import Storage, open_table
 from laila.coordination.table import ANY_VERSION
 from laila.errors import BadConfig, QuorumLost, RolledBack, TaskFailed, UntrustedSigner
 from laila.pools import FilesystemPool, MemoryPool, Pool, PostgresPool, RedisPool, S3Pool, SqlitePool
-from laila.system.identity import Identity
-from laila.system.secret import new_secret
+from laila.trust.identity import Identity
+from laila.trust.secret import new_secret
 from tests.coordination.storages import POSTGRES, REDIS, S3, new_pool_at, postgres_server, serving
 from tests.locks.servers import PASSWORD, RedisServer, query, started
 from tests.peering.support import SECRET

@@ -15,8 +15,8 @@ import pytest
 from laila.agents import DistributedAgent
 from laila.artifacts import TrustSet, create_maif
 from laila.cli.main import main
-from laila.system.identity import Identity
-from laila.system.secret import new_secret
+from laila.trust.identity import Identity
+from laila.trust.secret import new_secret
 from tests.support.running_nodes import laila
 from tests.support.waiting import wait_until
 

@@ -9,8 +9,8 @@ import pytest
 
 from laila.artifacts import Signer, create_maif
 from laila.cli.main import main
-from laila.system.identity import Identity
-from laila.system.secret import new_secret
+from laila.trust.identity import Identity
+from laila.trust.secret import new_secret
 
 
 @pytest.fixture

@@ -20,8 +20,8 @@ from laila.errors import Corrupt, QuorumLost
 from laila.maif import create_maif
 from laila.pools import FilesystemPool, PostgresPool, SqlitePool
 from laila.stores.replicated.store import ReplicatedStore
-from laila.system.identity import Identity
-from laila.system.secret import new_secret
+from laila.trust.identity import Identity
+from laila.trust.secret import new_secret
 from tests.locks.servers import PASSWORD, DurablePostgresServer, started
 from tests.node.replicated_nodes import address_of
 from tests.pools.s3_server import shared_server

@@ -17,9 +17,9 @@ from laila.cli.main import main
 from laila.lab.drivers.compose import file as compose_file
 from laila.lab.run import topology_file
 from laila.promises import topologies
-from laila.system.authorities import credential
 from laila.system.files.shipped import COMPOSE
-from laila.system.keyring import Role
+from laila.trust.authorities import credential
+from laila.trust.keyring import Role
 
 SECRETS = [f"laila-cluster/{name}.txt" for name in ("secret", "read-credential", "write-credential")]
 

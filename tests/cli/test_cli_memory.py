@@ -31,8 +31,8 @@ pytestmark = [pytest.mark.real, pytest.mark.linux, pytest.mark.disk]
 SIZE = amount(40, 60) << 20
 """A command must grow by less than this, so it cannot have held the value. The S3 server swaps up to 64 MiB."""
 PROGRAM = """
-import pathlib, sys, laila.cli.backups, laila.cli.main, laila.peering.limits
-laila.peering.limits.memory = lambda: 128 << 20  # as in a small container
+import pathlib, sys, laila.cli.backups, laila.cli.main, laila.net.limits
+laila.net.limits.memory = lambda: 128 << 20  # as in a small container
 for module in sys.argv.pop(1).split():
     __import__(module)
 pathlib.Path("status").write_text(pathlib.Path("/proc/self/status").read_text())

@@ -11,7 +11,7 @@ from laila.connection.opening import open_pool
 from laila.errors import UntrustedSigner
 from laila.node.renewal import TableRenewal
 from laila.pools import MemoryPool
-from laila.system.secret import new_secret
+from laila.trust.secret import new_secret
 from tests.locks.servers import PASSWORD
 from tests.stores.machines import CombinedSite, command
 

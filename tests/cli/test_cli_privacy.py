@@ -14,8 +14,8 @@ from laila.errors import BadConfig
 from laila.node.pools import PoolConfig, address_of
 from laila.system.display.progress import is_turned_off
 from laila.system.files import mounts
-from laila.system.keyring import cluster_keyring
-from laila.system.secret import new_secret, require_private
+from laila.trust.keyring import cluster_keyring
+from laila.trust.secret import new_secret, require_private
 
 CREATE = ["backup", "create", "-", "--store", "store"]
 

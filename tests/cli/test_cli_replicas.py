@@ -14,8 +14,8 @@ import pytest
 
 from laila.cli.output import ProgressBar
 from laila.stores.replicated.store import ReplicatedStore
-from laila.system.identity import Identity
-from laila.system.secret import new_secret
+from laila.trust.identity import Identity
+from laila.trust.secret import new_secret
 from tests.node.replicated_nodes import address_of
 from tests.stores.replicated.support import Cluster, artifact, damage
 from tests.support.running_nodes import laila

@@ -12,9 +12,9 @@ from laila.cli.secret import rotation
 from laila.cli.secret.deployments import LocalDeployment, LocalSecretFile, run_tool
 from laila.cli.secret.report import SecretReport, fingerprints
 from laila.errors import BadConfig, DeadlineExceeded, Unreachable
-from laila.system.authorities import credential
-from laila.system.keyring import Role
-from laila.system.secret import new_secret, read_secrets
+from laila.trust.authorities import credential
+from laila.trust.keyring import Role
+from laila.trust.secret import new_secret, read_secrets
 
 OLD = new_secret()
 READ_ONLY = {"volume_errors": {"/shared": "read-only"}}

@@ -19,18 +19,18 @@ from laila.agents.liveness import Heartbeat
 from laila.codec import Encoded
 from laila.coordination.lock_queue import LockCall, LockQueue
 from laila.coordination.table import TableInfo
+from laila.entries import versioned_operations as versions
+from laila.entries.prefix_watch import PageAnswer
+from laila.entries.table_operations import OPERATIONS, TABLE_SERVICE, PoolOffer, TableRequest
+from laila.entries.versioned_operations import VersionedAnswer, VersionedRequest
 from laila.errors import EntryNotFound
 from laila.locks import connect
 from laila.locks.kubernetes_queue import QueueEntry, QueueState, object_name
 from laila.locks.postgres_lock import lock_key
 from laila.locks.volumecheck.nodes import SERVICE as VOLUME_SERVICE
-from laila.peering.callers import REPLICA_SERVICE
-from laila.peering.verbs import versioned_operations as versions
-from laila.peering.verbs.prefix_watch import PageAnswer
-from laila.peering.verbs.table_operations import OPERATIONS, TABLE_SERVICE, PoolOffer, TableRequest
-from laila.peering.verbs.versioned_operations import VersionedAnswer, VersionedRequest
-from laila.peering.wire import frames, messages
-from laila.peering.wire.messages import Hello, Opcode
+from laila.net.callers import REPLICA_SERVICE
+from laila.net.wire import frames, messages
+from laila.net.wire.messages import Hello, Opcode
 from laila.pools import record_format
 from laila.pools.backend import ChangePage, NamedChange
 from laila.pools.entries import record_header
@@ -45,8 +45,8 @@ from laila.replication.storage.table import Header
 from laila.stores.rows import VersionSummary
 from laila.system.files.mounts import Mount
 from laila.system.files.volume_verdict import Evidence, VolumeVerdict
-from laila.system.keyring import Role
 from laila.system.records import without_defaults
+from laila.trust.keyring import Role
 
 _RECORD = Encoded(b"head", (b"buffer",))
 

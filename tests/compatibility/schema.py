@@ -15,9 +15,9 @@ import msgspec
 from msgspec import inspect as types
 
 import laila
-from laila.peering.verbs.table_operations import TableRequest
-from laila.peering.verbs.versioned_operations import VersionedRequest
-from laila.peering.wire.messages import Hello
+from laila.entries.table_operations import TableRequest
+from laila.entries.versioned_operations import VersionedRequest
+from laila.net.wire.messages import Hello
 from laila.replication.protocol import ANY, GetStatus, OpenSnapshot
 from laila.version import LEVEL
 from tests.compatibility.messages import RECORDS

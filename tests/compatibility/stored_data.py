@@ -20,8 +20,8 @@ from laila.maif import load_maif
 from laila.pools import FilesystemPool, SqlitePool
 from laila.pools.backends import postgres_sql
 from laila.pools.base import Pool
-from laila.system.authorities import credential
-from laila.system.keyring import Role
+from laila.trust.authorities import credential
+from laila.trust.keyring import Role
 from tests.stores.machines import command
 
 SECRET = "Vq3kZ8mXw1Lr7TnB5yHd0GcJs9PfUe2AoKi4RxMb6Ng"  # noqa: S105  only for these files

@@ -25,8 +25,8 @@ from laila.lab import faults, workloads
 from laila.lab.report.result import RunResult
 from laila.lab.run.topology_file import SourceKeys
 from laila.lab.topology import Preparation, Topology
+from laila.net.limits import Limits
 from laila.node.config import KEYS
-from laila.peering.limits import Limits
 from laila.promises.nodes import LailaNode
 from laila.system.files.shipped import CHART
 from laila.testing import plugin

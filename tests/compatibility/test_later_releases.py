@@ -13,14 +13,13 @@ import pytest
 from laila import ReplicatedPool, SharedArtifactStore
 from laila.agents.liveness import Heartbeat
 from laila.backup.dump import Dump
+from laila.entries.table_operations import TABLE_SERVICE, TableRequest
+from laila.entries.versioned_operations import SERVICE, VersionedRequest
 from laila.errors import InvalidRequest, LockRefused, LockTimeout, QuorumLost, UpgradeRequired
 from laila.locks.lock_server import ServerSettings
 from laila.locks.table_lock import TableService
-from laila.peering.link_future import LinkFuture
-from laila.peering.peer import Peer
-from laila.peering.verbs.table_operations import TABLE_SERVICE, TableRequest
-from laila.peering.verbs.versioned_operations import SERVICE, VersionedRequest
-from laila.peering.wire.messages import (
+from laila.net.link_future import LinkFuture
+from laila.net.wire.messages import (
     FORGET,
     INVOKE,
     KEYS,
@@ -30,6 +29,7 @@ from laila.peering.wire.messages import (
     unpack_error,
     unpack_preview,
 )
+from laila.peering.peer import Peer
 from laila.pools import MemoryPool
 from laila.replication import protocol
 from laila.replication.batch import Batch, Value
@@ -69,7 +69,7 @@ def call(peer: Any, op: int, name: str | None, arguments: Any) -> None:
 @pytest.fixture
 def older_peer(monkeypatch: pytest.MonkeyPatch) -> Iterator[Peer]:
     """A link to the node `old`. This side takes itself for a later release."""
-    monkeypatch.setattr("laila.peering.wire.messages.LEVEL", LEVEL + 1)
+    monkeypatch.setattr("laila.net.wire.messages.LEVEL", LEVEL + 1)
     misstate(monkeypatch, "old", software="0.0.7")
     with node("new") as (client, _), node("old") as (server, _):
         yield connect(client, server)

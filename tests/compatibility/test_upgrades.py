@@ -36,8 +36,8 @@ NEW_FIELDS = """
 import laila, os
 from laila.coordination.lock_queue import LockCall
 from laila.errors import UpgradeRequired
-from laila.peering.verbs.lock_operations import lock_request
-from laila.peering.verbs.table_operations import TABLE_SERVICE, TableRequest
+from laila.entries.lock_operations import lock_request
+from laila.entries.table_operations import TABLE_SERVICE, TableRequest
 from laila.replication.batch import Batch
 from laila.replication.opening import open_client
 from laila.replication.protocol import ANY, Barrier

@@ -17,9 +17,9 @@ from laila import Connection, constant
 from laila.connection.opening import open_pool
 from laila.errors import AccessDenied, BadConfig, BadValue, LockRefused, LockTimeout, NotFound
 from laila.pools import MemoryPool, SqlitePool
-from laila.system.authorities import credential
-from laila.system.identity import Identity
-from laila.system.keyring import Role
+from laila.trust.authorities import credential
+from laila.trust.identity import Identity
+from laila.trust.keyring import Role
 from tests.coordination.storages import POSTGRES, SEAWEEDFS, opened_storage, serving
 from tests.peering.support import SECRET
 

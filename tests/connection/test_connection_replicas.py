@@ -13,7 +13,7 @@ import pytest
 import laila
 from laila import Connection, constant
 from laila.errors import BadConfig, BadValue, HistoryCompacted
-from laila.system.identity import Identity
+from laila.trust.identity import Identity
 from tests.node.replicated_nodes import (
     Balancer,
     address_of,

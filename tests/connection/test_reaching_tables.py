@@ -13,21 +13,21 @@ import pytest
 import laila
 from laila.connection.opening import open_pool, open_table
 from laila.connection.retrying_table import MAX_OUTAGE
+from laila.entries.table_operations import TABLE_SERVICE
 from laila.errors import AccessDenied, BadConfig, BadValue, Busy, StorageError, UnknownPool, Unreachable
 from laila.locks import LockService, table_lock
+from laila.net.long_poll import LongPolls
 from laila.peering.peer import Peer
-from laila.peering.verbs.long_poll import LongPolls
-from laila.peering.verbs.table_operations import TABLE_SERVICE
 from laila.pools import FilesystemPool, MemoryPool, SqlitePool
 from laila.pools.backends.s3 import S3Backend
 from laila.pools.pool_table import PoolTable
 from laila.replication.links import Links, StillConnecting
-from laila.system.authorities import credential
 from laila.system.clock import PAUSE_FACTOR
 from laila.system.files.extents import THRESHOLD
-from laila.system.jitter import jitter
-from laila.system.keyring import Keyring, Role
-from laila.system.spool import Spool
+from laila.system.memory.spool import Spool
+from laila.system.runtime.jitter import jitter
+from laila.trust.authorities import credential
+from laila.trust.keyring import Keyring, Role
 from tests.coordination.storages import POSTGRES, REDIS, S3, opened_storage, serving
 from tests.peering.support import SECRET
 from tests.peering.support import node as listening_node

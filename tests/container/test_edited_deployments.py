@@ -23,8 +23,8 @@ from laila.lab.drivers.compose import file as compose_file
 from laila.lab.drivers.compose.file import Table
 from laila.promises import topologies
 from laila.promises.images import NODE
-from laila.system.authorities import credential
-from laila.system.keyring import Role
+from laila.trust.authorities import credential
+from laila.trust.keyring import Role
 from tests.compatibility import next_release
 from tests.support.effort import amount
 from tests.support.labs import lab

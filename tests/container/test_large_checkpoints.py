@@ -16,8 +16,8 @@ import pytest
 import yaml
 
 from laila import Policy, constant
-from laila.peering.futures import Future
-from laila.peering.limits import MIB
+from laila.net.futures import Future
+from laila.net.limits import MIB
 from laila.peering.peer import Peer
 from laila.promises.builtin_topologies import replicated
 from tests.peering.support import SECRET

@@ -14,7 +14,7 @@ import yaml
 
 from laila import Limits, Policy, constant
 from laila.errors import LimitExceeded
-from laila.peering.limits import MIB
+from laila.net.limits import MIB
 from laila.peering.peer import Peer
 from laila.promises.builtin_topologies import replicated
 from tests.peering.support import SECRET

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from laila.system.files.shipped import FOLDERS
-from laila.system.secret import read_secrets
+from laila.trust.secret import read_secrets
 from tests.support import pages
 from tests.support.ssh_machines import Machine, appended, machines
 
@@ -23,7 +23,7 @@ CLIENT = """
 import itertools, os, pathlib
 from laila import ReplicatedStore
 from laila.artifacts import create_maif
-from laila.system.identity import Identity
+from laila.trust.identity import Identity
 places = [f"laila://node{number}:7400/store" for number in (1, 2, 3)]
 store = ReplicatedStore(places, secret=pathlib.Path("/etc/laila/secret"), identity=Identity.ephemeral())
 artifact = create_maif("writer")

@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 
 MODULES = (
-    "codec errors peering.communication peering.futures peering.limits peering.manifests peering.peer peering.policy "
-    "peering.transport.tcp peering.verbs.memory_api pools.backends.filesystem pools.backends.key_value "
+    "codec errors peering.communication net.futures net.limits peering.manifests peering.peer peering.policy "
+    "net.transport.tcp entries.memory_api pools.backends.filesystem pools.backends.key_value "
     "pools.backends.memory pools.backends.postgres pools.backends.redis pools.backends.s3 pools.backends.sqlite "
-    "pools.base pools.entries pools.ids system.activity"
+    "pools.base pools.entries pools.ids system.runtime.activity"
 )
 PROGRAM = """
 import doctest, importlib, sys

@@ -25,7 +25,7 @@ from laila.finder.recheck import recheck_recordings
 from laila.lab.drivers import run_registry
 from laila.lab.faults.schedule import format_schedule
 from laila.promises.topologies import load
-from laila.system.concurrency import wait_until
+from laila.system.runtime.concurrency import wait_until
 from tests.support.compose_projects import ROOT, need_engine
 from tests.support.effort import amount
 from tests.support.ports import free_port

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from laila.promises.file_server.session import MACHINE
-from laila.system.concurrency import wait_until
+from laila.system.runtime.concurrency import wait_until
 
 TIMEOUT = 240.0
 

@@ -34,9 +34,9 @@ from laila.maif import create_maif, load_maif
 from laila.pools import FilesystemPool, SqlitePool
 from laila.promises.file_server.session import SERVER_KINDS
 from laila.stores.shared import SharedArtifactStore
-from laila.system.concurrency import wait_until
 from laila.system.files.mounts import mount_of
 from laila.system.files.revalidation import list_current, read_current, revalidate
+from laila.system.runtime.concurrency import wait_until
 from tests.guest.machines import TIMEOUT, Client, Machines
 
 SECRET = "0123456789abcdef" * 4

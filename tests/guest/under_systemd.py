@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 import laila
-from laila.system.concurrency import wait_until
+from laila.system.runtime.concurrency import wait_until
 
 ROOT = Path(__file__).parents[2]
 

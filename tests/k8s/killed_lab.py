@@ -8,7 +8,7 @@ import sys
 from pathlib import Path
 
 from laila.lab.drivers import run_registry
-from laila.system.concurrency import wait_until
+from laila.system.runtime.concurrency import wait_until
 
 _PROGRAM = """
 import contextlib, os, signal, sys

@@ -14,9 +14,9 @@ import pytest
 import laila
 import laila.locks
 from laila.promises.chart import image_values
-from laila.system.concurrency import wait_until
 from laila.system.files.shipped import CHART
 from laila.system.host_port import split_address
+from laila.system.runtime.concurrency import wait_until
 from laila.testing import Lab
 from tests.k8s.drills.release import IMAGE, REPORTS
 from tests.support import labs

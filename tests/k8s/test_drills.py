@@ -21,7 +21,7 @@ import pytest
 
 from laila import Policy, ReplicatedStore, constant
 from laila.maif import create_maif
-from laila.peering.limits import Limits
+from laila.net.limits import Limits
 from laila.promises.chart import image_values
 from tests.k8s.drills.release import (
     IMAGE,

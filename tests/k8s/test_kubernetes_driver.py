@@ -23,8 +23,8 @@ from laila.errors import BadConfig, LabError, LailaError
 from laila.lab.drivers.capabilities import Clients, Pods
 from laila.lab.drivers.kubernetes.driver import KubernetesDriver
 from laila.lab.drivers.kubernetes.namespace import ENFORCE
-from laila.system.concurrency import wait_until
 from laila.system.host_port import split_address
+from laila.system.runtime.concurrency import wait_until
 from laila.testing import Lab, RuleBasedWorkload, always, operation, unique
 from tests.k8s.killed_lab import kill_lab, wait_for_watchdog
 

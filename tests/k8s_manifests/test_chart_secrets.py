@@ -9,9 +9,9 @@ from api_server import ApiServer
 from rendering import Thing, template
 
 from laila.cli.secret.rotation import successor
-from laila.system.authorities import credential
-from laila.system.keyring import Role
-from laila.system.secret import new_secret
+from laila.trust.authorities import credential
+from laila.trust.keyring import Role
+from laila.trust.secret import new_secret
 
 pytestmark = [pytest.mark.real, pytest.mark.parametrize("major", [3, 4])]
 

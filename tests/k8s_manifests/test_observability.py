@@ -15,7 +15,7 @@ from rendering import Manifests, matches
 from laila.node.config import load
 from laila.node.daemon import Daemon
 from laila.node.secrets import NodeSecrets
-from laila.system.secret import new_secret
+from laila.trust.secret import new_secret
 
 pytestmark = pytest.mark.real
 

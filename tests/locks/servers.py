@@ -35,7 +35,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
 
-from laila.system.servers.server_address import with_options
+from laila.servers.server_address import with_options
 from tests.support.memory_disk import memory_directory
 from tests.support.ports import free_port
 from tests.support.waiting import wait_until

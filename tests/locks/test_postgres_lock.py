@@ -13,7 +13,7 @@ import pytest
 from laila.errors import BadConfig, LockTimeout, LockUnavailable
 from laila.locks import connect, postgres_lock
 from laila.locks.postgres_lock import PostgresService, lock_key
-from laila.system.servers.postgres_session import PostgresSession, PostgresSessions
+from laila.servers.postgres_session import PostgresSession, PostgresSessions
 from tests.locks.lock_conformance import SOON
 from tests.locks.served import ServedLock
 from tests.locks.servers import PASSWORD, PostgresServer, query, reload, running, started

@@ -25,9 +25,9 @@ from laila.locks.lock_server import ServerSettings
 from laila.locks.table_lock import TableService
 from laila.pools import FilesystemPool, MemoryPool, S3Pool, SqlitePool
 from laila.pools.pool_table import PoolTable
-from laila.system.authorities import credential
-from laila.system.keyring import Role
-from laila.system.secret import new_secret
+from laila.trust.authorities import credential
+from laila.trust.keyring import Role
+from laila.trust.secret import new_secret
 from tests.coordination.storages import new_pool_at, postgres_server, serving
 from tests.locks.lock_conformance import LONG_TTL, SOON, ExpiringLeases, LockConformance, Waiters
 from tests.locks.served import ServedLock

@@ -12,9 +12,9 @@ import pytest
 from laila import Connection, ReplicatedStore
 from laila.artifacts import Artifact, create_maif
 from laila.errors import LailaError
-from laila.peering.dialer import resolve
-from laila.system.identity import Identity
-from laila.system.keyring import Secret
+from laila.net.dialer import resolve
+from laila.trust.identity import Identity
+from laila.trust.keyring import Secret
 from tests.peering.slow_line import SlowLine
 from tests.support.ports import free_port
 from tests.support.running_nodes import Nodes, Running, laila
@@ -78,7 +78,7 @@ def hide(cluster: Sequence[Running], monkeypatch: pytest.MonkeyPatch) -> None:
 
     ports = {node.port for node in cluster}
     closed = free_port()
-    monkeypatch.setattr("laila.peering.dialer.resolve", resolve_others)
+    monkeypatch.setattr("laila.net.dialer.resolve", resolve_others)
 
 
 def open_store(cluster: Sequence[Running], secret: Secret | None = None, **options: Any) -> ReplicatedStore:

@@ -13,9 +13,9 @@ from blake3 import blake3
 from hypothesis import strategies as st
 from msgspec import inspect as types
 
+from laila.entries import versioned_operations
 from laila.locks.volumecheck import locking, steps
-from laila.peering.verbs import versioned_operations
-from laila.peering.wire.messages import Opcode
+from laila.net.wire.messages import Opcode
 from laila.replication import protocol
 from laila.replication.commands import Put, Transaction
 

@@ -10,7 +10,7 @@ from test_node_rotation import rotate, writing
 
 from laila import Policy, SharedArtifactStore, constant
 from laila.errors import AccessDenied, AuthenticationFailed
-from laila.system.identity import Identity
+from laila.trust.identity import Identity
 from tests.node.replicated_nodes import content, text
 from tests.support.running_nodes import Nodes, laila
 

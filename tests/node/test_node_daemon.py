@@ -20,7 +20,7 @@ from laila import constant
 from laila.errors import LailaError
 from laila.lab.drivers.linux import clock_shift
 from laila.macros.defaults import DefaultPolicy
-from laila.system.secret import new_secret
+from laila.trust.secret import new_secret
 from tests.support.forked import Forked
 from tests.support.running_nodes import LAILA, Nodes, Running, environment, laila
 from tests.support.waiting import wait_until

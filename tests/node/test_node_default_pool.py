@@ -17,7 +17,7 @@ from laila.node import preflight
 from laila.node.config import load
 from laila.system.files import volume_verdict
 from laila.system.files.mounts import mount_of
-from laila.system.secret import new_secret
+from laila.trust.secret import new_secret
 from tests.locks.servers import DurablePostgresServer, started
 from tests.support import forked, pages
 from tests.support.running_nodes import LAILA, environment

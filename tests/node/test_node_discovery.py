@@ -8,9 +8,9 @@ from collections.abc import Sequence
 import pytest
 
 from laila.errors import AuthenticationFailed, LailaError, Unreachable
+from laila.net.dialer import DialerState
 from laila.node.discovery import Discovery, resolve
 from laila.node.settings import PeerSource
-from laila.peering.dialer import DialerState
 
 
 class Dialer:

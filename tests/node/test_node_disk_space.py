@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 
 from laila.maif import load_maif
+from laila.net.wire.frames import Failure
+from laila.net.wire.messages import Opcode, pack_call, unpack_error
 from laila.node.status import disk_problems
-from laila.peering.wire.frames import Failure
-from laila.peering.wire.messages import Opcode, pack_call, unpack_error
 from laila.system.files.extents import BLOCK
 from tests.node.replicated_nodes import content, open_store, text
 from tests.peering.hand_moved import hand_moved

@@ -17,7 +17,7 @@ import laila
 from laila import Policy, constant, variable
 from laila.connection.node_table import NodeTable
 from laila.errors import ConditionFailed
-from laila.peering.limits import MIB
+from laila.net.limits import MIB
 from laila.peering.peer import RemoteMemory
 from laila.pools.entries import MAX_HEAD
 from laila.replication.addresses import NodesAddress

@@ -11,9 +11,9 @@ from typing import Any
 
 import pytest
 
+from laila.net.events import Events
 from laila.node import logs
 from laila.node.logs import LinkLog
-from laila.peering.events import Events
 
 SECRET = "q7RzV1xk0aBcD-verySecretIndeed_93"  # noqa: S105 -- made up for this test
 

@@ -11,8 +11,8 @@ import pytest
 
 from laila import Limits, Policy, constant
 from laila.errors import LimitExceeded
-from laila.peering.limits import MIB
-from laila.peering.wire.messages import Opcode, pack_call
+from laila.net.limits import MIB
+from laila.net.wire.messages import Opcode, pack_call
 from tests.locks.servers import DurablePostgresServer, RedisServer, started
 from tests.node.replicated_nodes import configure, leader_first, start
 from tests.peering.hand_moved import hand_moved

@@ -13,13 +13,13 @@ from blake3 import blake3
 from hypothesis import Phase, given, settings
 
 from laila import Policy, ReplicatedPool, constant
+from laila.entries.call_future import CallFuture
 from laila.errors import DeadlineExceeded, LailaError, RemoteError
+from laila.net.wire.messages import pack_call
 from laila.peering.peer import Peer
-from laila.peering.verbs.call_future import CallFuture
-from laila.peering.wire.messages import pack_call
 from laila.replication.commands import MAX_INLINE_VALUE
-from laila.system.authorities import credential
-from laila.system.keyring import Role
+from laila.trust.authorities import credential
+from laila.trust.keyring import Role
 from tests.node.replicated_nodes import configure, content, open_store, places, start, text
 from tests.node.request_strategies import UPLOADED, Call, Vocabulary, calls
 from tests.support.effort import amount

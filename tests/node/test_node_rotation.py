@@ -16,9 +16,9 @@ from laila import DistributedAgent, Policy, ReplicatedPool, SharedArtifactStore,
 from laila.cli.secret.report import fingerprints
 from laila.errors import AuthenticationFailed, UntrustedSigner
 from laila.pools import SqlitePool
-from laila.system.identity import Identity
-from laila.system.keyring import Keyring, Secret
-from laila.system.secret import new_secret, read_secret, read_secrets
+from laila.trust.identity import Identity
+from laila.trust.keyring import Keyring, Secret
+from laila.trust.secret import new_secret, read_secret, read_secrets
 from tests.node.replicated_nodes import content, open_store, places, text
 from tests.node.writers import writing
 from tests.support.forked import Forked

@@ -15,7 +15,7 @@ from laila.node.settings import ListenAddress
 from laila.node.status import NodeStatus
 from laila.node.stopping import MemberReport, StopGuard, StopVerdict, judge
 from laila.replication.raft.messages import MemberInfo
-from laila.system.secret import new_secret
+from laila.trust.secret import new_secret
 from tests.node.replicated_nodes import configure, leader_first, replica_of, start
 from tests.support.effort import amount
 from tests.support.running_nodes import Nodes, Running, laila, laila_with

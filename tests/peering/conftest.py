@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from laila.peering.transport.pollers import FORCE
+from laila.net.transport.pollers import FORCE
 
 BOTH_POLLERS = ("calls", "claims", "connections", "inbox", "liveness", "slow_links")
 """The other files test the layers above. They use the portable poller on macOS, and in tests/platforms."""

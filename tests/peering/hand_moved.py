@@ -8,12 +8,12 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
-from laila.peering.limits import Limits
-from laila.peering.transport.link import Link
-from laila.peering.transport.tls import make_context
-from laila.peering.wire import frames as wire
-from laila.peering.wire.messages import Hello
-from laila.system.identity import Identity
+from laila.net.limits import Limits
+from laila.net.transport.link import Link
+from laila.net.transport.tls import make_context
+from laila.net.wire import frames as wire
+from laila.net.wire.messages import Hello
+from laila.trust.identity import Identity
 from tests.peering.support import SECRET
 from tests.support.sessions import FedSession
 

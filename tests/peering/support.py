@@ -14,10 +14,10 @@ from typing import Any
 import pytest
 
 from laila.macros.defaults import DefaultPolicy, DefaultPool, DefaultTCPIPProtocol
-from laila.peering.limits import Limits
+from laila.net.limits import Limits
+from laila.net.transport.reactor import Reactor
+from laila.net.wire.messages import Hello
 from laila.peering.peer import Peer
-from laila.peering.transport.reactor import Reactor
-from laila.peering.wire.messages import Hello
 from tests.support.forked import Forked
 from tests.support.waiting import wait_until
 
@@ -29,7 +29,7 @@ IMPATIENT = replace(FAST, dead_after=2.0)
 
 CHILD = """
 import sys
-from laila.peering.limits import Limits
+from laila.net.limits import Limits
 from laila.macros.defaults import DefaultPolicy, DefaultPool, DefaultTCPIPProtocol
 from laila.pools import SqlitePool
 secret, port, state, durable = sys.argv[1], int(sys.argv[2]), sys.argv[3], sys.argv[4]

@@ -20,11 +20,11 @@ import pytest
 
 import laila
 from laila.macros.defaults import DefaultPolicy
-from laila.peering.limits import MIB, Limits
-from laila.peering.transport.tls import make_context
-from laila.peering.wire.frames import HEADER, Flag, FrameKind, frame
-from laila.peering.wire.messages import Hello, Opcode, pack_call, pack_hello
-from laila.system.identity import Identity
+from laila.net.limits import MIB, Limits
+from laila.net.transport.tls import make_context
+from laila.net.wire.frames import HEADER, Flag, FrameKind, frame
+from laila.net.wire.messages import Hello, Opcode, pack_call, pack_hello
+from laila.trust.identity import Identity
 from tests.peering.hand_moved import QUIET, let_time_pass
 from tests.peering.support import FAST, IMPATIENT, SECRET, child, node
 from tests.support.effort import amount

@@ -12,25 +12,25 @@ from typing import Any
 import pytest
 
 import laila
+from laila.entries.call_future import CallFuture
 from laila.errors import AccessDenied, DeadlineExceeded, EntryNotFound, LimitExceeded, PeerLost, ProtocolError
 from laila.macros.defaults import DefaultPolicy
-from laila.peering.limits import MIB
-from laila.peering.peer import Peer
-from laila.peering.transport.reactor import Reactor
-from laila.peering.verbs.call_future import CallFuture
-from laila.peering.wire import frames as wire
-from laila.peering.wire.frames import MAX_FRAME, MAX_REQUEST_ID, FrameKind, frame
-from laila.peering.wire.messages import (
+from laila.net.limits import MIB
+from laila.net.transport.reactor import Reactor
+from laila.net.wire import frames as wire
+from laila.net.wire.frames import MAX_FRAME, MAX_REQUEST_ID, FrameKind, frame
+from laila.net.wire.messages import (
     MAX_BATCH_ITEMS,
     MEMORIZE,
     REMEMBER,
     pack,
     pack_error,
 )
+from laila.peering.peer import Peer
 from laila.pools import MemoryPool, SqlitePool
+from tests.net.wire.sessions import drained, opened
 from tests.peering.hand_moved import QUIET, HandMovedPeer, hand_moved
 from tests.peering.support import SECRET, held_up, node
-from tests.peering.wire.sessions import drained, opened
 from tests.support.waiting import wait_until
 
 Pair = tuple[DefaultPolicy, Peer]

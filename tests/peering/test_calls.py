@@ -19,6 +19,8 @@ import pytest
 
 import laila
 from laila.codec import Buffer
+from laila.entries.call_future import CallFuture
+from laila.entries.keyed_executor import _OrderedCall
 from laila.errors import (
     BadConfig,
     BadValue,
@@ -30,15 +32,13 @@ from laila.errors import (
     ProtocolError,
 )
 from laila.macros.defaults import DefaultPolicy
-from laila.peering.futures import Future
-from laila.peering.limits import Limits
+from laila.net.futures import Future
+from laila.net.limits import Limits
+from laila.net.transport import multiplexer
+from laila.net.transport.call_order import EntryOrder, PendingCall
+from laila.net.transport.reactor import Reactor
+from laila.net.wire.messages import Opcode, pack
 from laila.peering.peer import Peer
-from laila.peering.transport import multiplexer
-from laila.peering.transport.call_order import EntryOrder, PendingCall
-from laila.peering.transport.reactor import Reactor
-from laila.peering.verbs.call_future import CallFuture
-from laila.peering.verbs.keyed_executor import _OrderedCall
-from laila.peering.wire.messages import Opcode, pack
 from laila.pools import MemoryPool
 from tests.peering.support import FAST, IMPATIENT, SECRET, child, held_up, node
 from tests.support.effort import amount

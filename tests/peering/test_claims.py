@@ -15,15 +15,15 @@ from types import SimpleNamespace
 import pytest
 
 import laila
+from laila.entries.call_future import CallFuture
 from laila.errors import DeadlineExceeded, PeerLost
 from laila.macros.defaults import DefaultPolicy
+from laila.net.transport import reactor
+from laila.net.transport.link import Link
+from laila.net.transport.reactor import Patrol, Reactor, Spinner
+from laila.net.wire import frames as wire
+from laila.net.wire.messages import pack
 from laila.peering.peer import Peer
-from laila.peering.transport import reactor
-from laila.peering.transport.link import Link
-from laila.peering.transport.reactor import Patrol, Reactor, Spinner
-from laila.peering.verbs.call_future import CallFuture
-from laila.peering.wire import frames as wire
-from laila.peering.wire.messages import pack
 from tests.peering.hand_moved import QUIET, HandMovedPeer, hand_moved
 from tests.peering.support import SECRET, node
 from tests.support.waiting import wait_until

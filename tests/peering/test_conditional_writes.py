@@ -18,10 +18,10 @@ import pytest
 
 import laila
 from laila import errors
-from laila.peering.verbs import versioned_calls, versioned_operations
-from laila.peering.verbs.memory_api import MemoryApi
+from laila.entries import versioned_calls, versioned_operations
+from laila.entries.memory_api import MemoryApi
 from laila.pools import KeyValuePool, MemoryPool, Pool, SqlitePool, prefix_view
-from laila.system.concurrency import wait_until
+from laila.system.runtime.concurrency import wait_until
 from tests.peering.support import FAST, SECRET, node
 from tests.support.effort import amount
 

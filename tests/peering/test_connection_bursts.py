@@ -13,12 +13,12 @@ from itertools import groupby
 import pytest
 
 from laila.macros.defaults import DefaultPolicy
-from laila.peering.transport import handshakes
-from laila.peering.transport.pollers import READ
-from laila.peering.transport.reactor import Patrol, Reactor
-from laila.peering.transport.tls import make_context
-from laila.peering.wire.messages import Hello
-from laila.system.identity import Identity
+from laila.net.transport import handshakes
+from laila.net.transport.pollers import READ
+from laila.net.transport.reactor import Patrol, Reactor
+from laila.net.transport.tls import make_context
+from laila.net.wire.messages import Hello
+from laila.trust.identity import Identity
 from tests.peering.hand_moved import QUIET, HandMovedPeer
 from tests.peering.support import FAST, SECRET, node
 from tests.support.effort import amount
@@ -46,7 +46,7 @@ def test_all_who_know_the_secret_get_in_at_once(monkeypatch: pytest.MonkeyPatch)
 def test_a_dropped_handshake_is_repeated_until_the_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     """A very busy node drops some, because it takes them for idle strangers."""
     drops = iter(range(12))
-    monkeypatch.setattr("laila.peering.dialer.MAX_DOUBLINGS", 0)
+    monkeypatch.setattr("laila.net.dialer.MAX_DOUBLINGS", 0)
     monkeypatch.setattr(
         "laila.peering.communication.leaves_spare_descriptors", lambda _: next(drops, None) is None
     )

@@ -20,13 +20,13 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from laila.errors import LinkError
 from laila.macros.defaults import DefaultPolicy
-from laila.peering import communication
-from laila.peering.dialer import Dialer, DialerState
-from laila.peering.transport import tls
-from laila.peering.transport.link import Link
-from laila.peering.transport.reactor import Patrol, Reactor
-from laila.system.identity import Identity
-from laila.system.secret import new_secret
+from laila.net import network
+from laila.net.dialer import Dialer, DialerState
+from laila.net.transport import tls
+from laila.net.transport.link import Link
+from laila.net.transport.reactor import Patrol, Reactor
+from laila.trust.identity import Identity
+from laila.trust.secret import new_secret
 from tests.peering.hand_moved import QUIET
 from tests.peering.slow_line import slow_line
 from tests.peering.support import FAST, SECRET, misstate, node
@@ -193,7 +193,7 @@ def while_dialing(
         wait_until(until)
         return Link(sock, *arguments, **options)
 
-    monkeypatch.setattr(communication, "Link", late_link)
+    monkeypatch.setattr(network, "Link", late_link)
     with socket.create_server(("127.0.0.1", 0)) as server:
         dialer = policy.communication.maintain(*server.getsockname(), SECRET)
         with connecting.get(timeout=60) as sock:

@@ -14,11 +14,11 @@ import pytest
 
 from laila import Limits, Policy, connect, constant
 from laila.errors import Unreachable
-from laila.peering.dialer import DialerState
-from laila.peering.limits import KIB, MIB
-from laila.peering.transport import tls
-from laila.system.authorities import credential
-from laila.system.keyring import Role
+from laila.net.dialer import DialerState
+from laila.net.limits import KIB, MIB
+from laila.net.transport import tls
+from laila.trust.authorities import credential
+from laila.trust.keyring import Role
 from tests.peering.hand_moved import QUIET, hand_moved
 from tests.peering.support import FAST, SECRET, child, node
 from tests.support.waiting import wait_until
@@ -62,7 +62,7 @@ def test_large_values_arrive_intact(monkeypatch: pytest.MonkeyPatch, mib: int) -
 
 @pytest.mark.parametrize(("mib", "links"), [(128, 128), (512, 512), (65536, 4096)])
 def test_the_limit_of_links_follows_the_memory(monkeypatch: pytest.MonkeyPatch, mib: int, links: int) -> None:
-    monkeypatch.setattr("laila.peering.limits.memory", lambda: mib * MIB)
+    monkeypatch.setattr("laila.net.limits.memory", lambda: mib * MIB)
     assert Limits().max_links == links
 
 
@@ -116,7 +116,7 @@ def test_lost_clients_do_not_pile_up(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_connections_spread_over_the_addresses_of_a_name(monkeypatch: pytest.MonkeyPatch) -> None:
     with node() as (_, one), node() as (_, other):
         addresses = [(socket.AF_INET, ("127.0.0.1", listener.port)) for listener in (one, other)]
-        monkeypatch.setattr("laila.peering.dialer.resolve", lambda host, port: list(addresses))
+        monkeypatch.setattr("laila.net.dialer.resolve", lambda host, port: list(addresses))
 
         def reached() -> str:
             with connect("laila://nodes:7400/store", secret=SECRET) as connection:

@@ -12,7 +12,7 @@ import pytest
 import laila
 from laila.errors import DeadlineExceeded, EntryNotFound, UnknownPool
 from laila.macros.defaults import DefaultPolicy
-from laila.peering.futures import Future, FutureGroup, Status
+from laila.net.futures import Future, FutureGroup, Status
 
 
 def later(future: Future, value: object, seconds: float = 0.05) -> None:

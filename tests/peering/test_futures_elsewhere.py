@@ -16,7 +16,7 @@ import pytest
 import laila
 from laila.errors import BadValue, EntryNotFound, UnsupportedType
 from laila.macros.defaults import DefaultPolicy
-from laila.peering.futures import Future, FutureGroup
+from laila.net.futures import Future, FutureGroup
 from laila.peering.peer import Peer
 from tests.peering.support import SECRET, node
 

@@ -14,10 +14,10 @@ import pytest
 
 from laila import Policy
 from laila.errors import AccessDenied, BadValue, Busy, Closed
-from laila.peering.callers import Caller, Respond
+from laila.net.callers import Caller, Respond
+from laila.net.transport import inbox
+from laila.net.transport.inbox import Inbox
 from laila.peering.peer import Peer
-from laila.peering.transport import inbox
-from laila.peering.transport.inbox import Inbox
 from tests.peering.hand_moved import QUIET
 from tests.peering.support import SECRET, node
 from tests.support.waiting import wait_until

@@ -11,12 +11,12 @@ from typing import Any
 import pytest
 
 from laila import Limits, Policy, constant
+from laila.entries.versioned_operations import SERVICE, VersionedRequest
+from laila.net.limits import MIB
+from laila.net.transport.memory_budget import MemoryBudget, MemoryClaim
+from laila.net.wire.frames import MAX_INLINE
+from laila.net.wire.messages import Opcode, pack_call
 from laila.peering import request_handler
-from laila.peering.limits import MIB
-from laila.peering.transport.memory_budget import MemoryBudget, MemoryClaim
-from laila.peering.verbs.versioned_operations import SERVICE, VersionedRequest
-from laila.peering.wire.frames import MAX_INLINE
-from laila.peering.wire.messages import Opcode, pack_call
 from laila.pools import MemoryPool, Pool, SqlitePool
 from tests.peering.hand_moved import QUIET, hand_moved
 from tests.peering.support import connect, node

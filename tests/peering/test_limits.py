@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from laila.peering import limits
-from laila.peering.limits import MIB, Limits
+from laila.net import limits
+from laila.net.limits import MIB, Limits
 
 ROOT = "/sys/fs/cgroup"
 CASES = {

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from laila import Policy
-from laila.system.keyring import Keyring
-from laila.system.secret import new_secret
+from laila.trust.keyring import Keyring
+from laila.trust.secret import new_secret
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.real

@@ -14,8 +14,8 @@ import pytest
 import laila
 from laila.errors import Closed, DeadlineExceeded, PeerLost
 from laila.macros.defaults import DefaultPolicy
-from laila.peering.limits import Limits
-from laila.peering.wire import session
+from laila.net.limits import Limits
+from laila.net.wire import session
 from tests.peering.support import FAST, IMPATIENT, SECRET, child, node
 from tests.support.ports import free_port
 from tests.support.waiting import wait_until

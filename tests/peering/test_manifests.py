@@ -12,7 +12,7 @@ import pytest
 
 import laila
 from laila import errors
-from laila.peering.verbs.memory_api import MemoryApi
+from laila.entries.memory_api import MemoryApi
 from laila.pools import FilesystemPool, MemoryPool, Pool, SqlitePool, manifest_index
 from laila.pools.entries import payload
 from tests.peering.support import SECRET, node

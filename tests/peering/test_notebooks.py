@@ -16,7 +16,7 @@ import pytest
 import laila
 from laila.errors import EntryNotFound
 from laila.macros.defaults import DefaultPolicy
-from laila.peering.futures import Future, FutureGroup
+from laila.net.futures import Future, FutureGroup
 from laila.pools import FilesystemPool, MemoryPool
 from tests.peering.support import SECRET, node
 

@@ -21,10 +21,10 @@ import pytest
 
 import laila
 from laila.errors import DeadlineExceeded, PeerLost
-from laila.peering.futures import Future, FutureGroup
-from laila.peering.limits import MIB
-from laila.peering.wire import frames as wire
-from laila.peering.wire.messages import pack
+from laila.net.futures import Future, FutureGroup
+from laila.net.limits import MIB
+from laila.net.wire import frames as wire
+from laila.net.wire.messages import pack
 from laila.system.display import progress
 from tests.peering.hand_moved import QUIET, hand_moved
 from tests.peering.support import node

@@ -20,13 +20,13 @@ from laila.errors import (
     UntrustedSigner,
     WeakSecret,
 )
+from laila.net.transport import tcp
+from laila.net.wire.messages import pack_call
 from laila.peering.peer import Peer, RemoteMemory
-from laila.peering.transport import tcp
-from laila.peering.wire.messages import pack_call
-from laila.system.authorities import authority_key, credential
-from laila.system.identity import Identity
-from laila.system.keyring import Keyring, Role, Secret
-from laila.system.secret import new_secret
+from laila.trust.authorities import authority_key, credential
+from laila.trust.identity import Identity
+from laila.trust.keyring import Keyring, Role, Secret
+from laila.trust.secret import new_secret
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.real

@@ -17,9 +17,9 @@ import pytest
 import laila
 from laila.errors import AuthenticationFailed, LinkError, Unreachable, VersionMismatch, WeakSecret
 from laila.macros.defaults import DefaultPolicy
-from laila.peering.transport import tls
-from laila.system.identity import Identity
-from laila.system.secret import check_secret
+from laila.net.transport import tls
+from laila.trust.identity import Identity
+from laila.trust.secret import check_secret
 from tests.peering.support import FAST, OTHER_SECRET, SECRET, misstate, node
 from tests.support.waiting import wait_until
 

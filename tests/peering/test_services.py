@@ -9,8 +9,8 @@ import pytest
 
 from laila.codec import Buffer
 from laila.errors import AccessDenied, BadValue, DeadlineExceeded, LockTimeout, ProtocolError, UnknownService
-from laila.peering.callers import Caller
-from laila.peering.wire.messages import ServiceAnswer
+from laila.net.callers import Caller
+from laila.net.wire.messages import ServiceAnswer
 from tests.peering.support import SECRET, node
 
 

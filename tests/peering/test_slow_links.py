@@ -13,13 +13,13 @@ import pytest
 
 import laila
 from laila.codec import Encoded
+from laila.entries.call_future import CallFuture
 from laila.errors import DeadlineExceeded, EntryNotFound, LailaError, LimitExceeded
 from laila.macros.defaults import DefaultPolicy
-from laila.peering.limits import MIB
-from laila.peering.transport.link import Link
-from laila.peering.verbs.call_future import CallFuture
-from laila.peering.wire import frames as wire
-from laila.peering.wire.messages import Opcode, pack, pack_call
+from laila.net.limits import MIB
+from laila.net.transport.link import Link
+from laila.net.wire import frames as wire
+from laila.net.wire.messages import Opcode, pack, pack_call
 from laila.pools import FilesystemPool, MemoryPool
 from tests.peering.hand_moved import QUIET, HandMovedPeer, hand_moved, let_time_pass
 from tests.peering.support import SECRET, node

@@ -18,11 +18,12 @@ import pytest
 import laila
 from laila.errors import DeadlineExceeded
 from laila.macros.defaults import DefaultPolicy
-from laila.peering import communication, services
-from laila.peering.limits import Limits
+from laila.net import network
+from laila.net.limits import Limits
+from laila.net.transport.round_trips import RoundTrips
+from laila.peering import services
 from laila.peering.peer import Peer
-from laila.peering.transport.round_trips import RoundTrips
-from laila.system.activity import checkpoint
+from laila.system.runtime.activity import checkpoint
 from tests.peering.slow_line import SlowLine, slow_line
 from tests.peering.support import FAST, IMPATIENT, SECRET, node
 from tests.support.waiting import wait_until
@@ -90,7 +91,7 @@ def test_a_call_waits_for_a_free_place_while_the_others_make_progress() -> None:
 
 @pytest.mark.thorough
 def test_a_program_that_ends_waits_until_its_upload_has_arrived(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(communication, "DRAIN_TIMEOUT", 2.0)
+    monkeypatch.setattr(network, "DRAIN_TIMEOUT", 2.0)
     with linked() as (client, _, peer, line):
         line.up = RATE
         upload = peer.memorize(laila.constant(os.urandom(SIZE)))

@@ -17,10 +17,10 @@ import pytest
 import laila
 from laila import errors
 from laila.codec import decode, encode
+from laila.entries.memory_api import MemoryApi
 from laila.macros.defaults import DefaultPolicy, DefaultTCPProtocol
 from laila.peering import policy as policies
 from laila.peering.peer import Peer
-from laila.peering.verbs.memory_api import MemoryApi
 from laila.pools import FilesystemPool, MemoryPool, Pool, manifest_index, variable_index
 from laila.pools.ids import MAX_NICKNAMES
 from tests.peering.support import FAST, SECRET, node

@@ -19,26 +19,26 @@ import pytest
 
 from laila import Policy, constant
 from laila.coordination.table import StoredRow
+from laila.entries.table_operations import TABLE_SERVICE, TableRequest
+from laila.entries.versioned_operations import READ, SERVICE, VersionedRequest
 from laila.errors import AccessDenied, BadValue, Corrupt, LimitExceeded, StorageError
+from laila.net.limits import MIB
+from laila.net.transport.link import Link
+from laila.net.transport.spooling import WINDOW
+from laila.net.wire import frames as wire
+from laila.net.wire.envelopes import Streamed
+from laila.net.wire.messages import Opcode, pack, pack_call, unpack_error
 from laila.node.renewal import TableRenewal
-from laila.peering.limits import MIB
 from laila.peering.peer import Peer
-from laila.peering.transport.link import Link
-from laila.peering.transport.spooling import WINDOW
-from laila.peering.verbs.table_operations import TABLE_SERVICE, TableRequest
-from laila.peering.verbs.versioned_operations import READ, SERVICE, VersionedRequest
-from laila.peering.wire import frames as wire
-from laila.peering.wire.envelopes import Streamed
-from laila.peering.wire.messages import Opcode, pack, pack_call, unpack_error
 from laila.pools import FilesystemPool
 from laila.pools.backends import filesystem
-from laila.system.activity import Activity, checkpoint
-from laila.system.authorities import credential
 from laila.system.files import mounts
 from laila.system.files.extents import BLOCK, Extent
 from laila.system.files.reserve import kept_free
-from laila.system.keyring import Role
-from laila.system.spool import BlockFile, Spool, link_file
+from laila.system.memory.spool import BlockFile, Spool, link_file
+from laila.system.runtime.activity import Activity, checkpoint
+from laila.trust.authorities import credential
+from laila.trust.keyring import Role
 from tests.peering.hand_moved import QUIET, HandMovedPeer, hand_moved
 from tests.peering.support import SECRET, node
 from tests.support.waiting import wait_until
@@ -196,7 +196,7 @@ def test_transfers_share_the_space_of_their_disk(tmp_path: Path, monkeypatch: py
 
 
 def test_an_idle_node_closes_a_file_in_a_cycle(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("laila.system.spool.COLLECT_INTERVAL", 0.01)
+    monkeypatch.setattr("laila.system.memory.spool.COLLECT_INTERVAL", 0.01)
     spool = Spool(tmp_path, MIB)
     gc.disable()
     try:

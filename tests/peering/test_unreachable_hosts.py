@@ -28,8 +28,8 @@ exec "$@"
 """
 DIAL = """
 import laila
-from laila.peering.transport.channel import Channel
-from laila.system.secret import new_secret
+from laila.net.transport.channel import Channel
+from laila.trust.secret import new_secret
 
 events = []
 ready = Channel.ready

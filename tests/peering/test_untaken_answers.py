@@ -11,13 +11,13 @@ import pytest
 
 from laila import Manifest, Policy, constant
 from laila.errors import Busy, DeadlineExceeded, EntryNotFound, LimitExceeded
-from laila.peering.callers import Respond
-from laila.peering.limits import MIB
-from laila.peering.wire import frames as wire
-from laila.peering.wire.messages import Opcode, pack_call, unpack_error
+from laila.net.callers import Respond
+from laila.net.limits import MIB
+from laila.net.wire import frames as wire
+from laila.net.wire.messages import Opcode, pack_call, unpack_error
 from laila.pools import FilesystemPool, MemoryPool, SqlitePool
-from laila.system.authorities import credential
-from laila.system.keyring import Role
+from laila.trust.authorities import credential
+from laila.trust.keyring import Role
 from tests.peering.hand_moved import QUIET, hand_moved
 from tests.peering.support import SECRET, connect, node
 from tests.support.waiting import wait_until

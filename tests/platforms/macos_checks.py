@@ -30,10 +30,10 @@ from laila.maif import create_maif
 from laila.pools import FilesystemPool, SqlitePool
 from laila.promises.builtin_topologies import replicated
 from laila.stores.rollback_guard import HighWaterMark, RollbackGuard
-from laila.system import buffers
 from laila.system.clock import SYSTEM
 from laila.system.files import durable_files
 from laila.system.files.mounts import mount_of
+from laila.system.memory import buffers
 from tests.peering.support import SECRET, node
 from tests.support.running_nodes import Running
 from tests.support.running_nodes import laila as command
@@ -168,7 +168,7 @@ def test_no_write_gives_2_gib() -> None:
 
 
 def test_a_forked_child_has_its_own_large_buffers() -> None:
-    program = "import os; from laila.system.buffers import allocate; memory = allocate(1 << 20)\n"
+    program = "import os; from laila.system.memory.buffers import allocate; memory = allocate(1 << 20)\n"
     program += "if os.fork(): os.wait(); print(memory[0])\nelse: memory[0] = 1"
     assert subprocess.check_output([sys.executable, "-c", program]) == b"0\n"
 

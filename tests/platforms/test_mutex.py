@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from laila.system import mutex
+from laila.system.runtime import mutex
 
 
 class Interrupted(mutex._Guarded):

@@ -17,11 +17,11 @@ from pathlib import Path
 import pytest
 
 from laila.errors import BadConfig, StorageError
-from laila.peering.transport import pollers
-from laila.peering.transport.pollers import END, FORCE, READ, READABLE, WRITE, SelectorPoller, new_poller
-from laila.peering.transport.tls import make_context
-from laila.system import forks
-from laila.system.identity import Identity
+from laila.net.transport import pollers
+from laila.net.transport.pollers import END, FORCE, READ, READABLE, WRITE, SelectorPoller, new_poller
+from laila.net.transport.tls import make_context
+from laila.system.runtime import forks
+from laila.trust.identity import Identity
 from tests.peering.support import SECRET, node
 from tests.support.waiting import wait_until
 

@@ -17,9 +17,9 @@ from typing import ClassVar
 import pytest
 
 from laila import Policy, errors
-from laila.peering.verbs import versioned_calls
+from laila.entries import versioned_calls
 from laila.pools import Pool
-from laila.system.concurrency import wait_until
+from laila.system.runtime.concurrency import wait_until
 from tests.pools import writer
 from tests.pools.pool_conformance import PoolConformance, content, record
 from tests.support.effort import amount

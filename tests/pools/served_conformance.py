@@ -23,8 +23,8 @@ from unittest import mock
 import pytest
 
 from laila import constant, errors
+from laila.net.limits import MIB, Limits
 from laila.peering.budgets import AnswerBudget
-from laila.peering.limits import MIB, Limits
 from laila.pools import Pool
 from tests.locks.servers import Server, started
 from tests.pools import writer

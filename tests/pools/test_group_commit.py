@@ -17,14 +17,14 @@ import pytest
 import laila
 from laila import errors
 from laila.codec import Encoded
+from laila.entries import keyed_executor
+from laila.entries.call_future import CallFuture
+from laila.entries.memory_api import MemoryApi
+from laila.entries.worker_threads import WorkerThreads
 from laila.lab.drivers.linux import disks
 from laila.macros.defaults import DefaultPolicy, DefaultTCPIPProtocol
-from laila.peering.futures import FutureGroup
-from laila.peering.limits import Limits
-from laila.peering.verbs import keyed_executor
-from laila.peering.verbs.call_future import CallFuture
-from laila.peering.verbs.memory_api import MemoryApi
-from laila.peering.verbs.worker_threads import WorkerThreads
+from laila.net.futures import FutureGroup
+from laila.net.limits import Limits
 from laila.pools import FilesystemPool
 from laila.system.files import syncfs
 from laila.system.files.durable_files import sync_directory

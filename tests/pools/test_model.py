@@ -22,9 +22,9 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, precondition, rule, run_state_machine_as_test
 
 import laila
+from laila.entries.memory_api import MemoryApi
 from laila.errors import BadValue, ConditionFailed, EntryNotFound, Immutable, OutcomeUnknown, StorageError
-from laila.peering.verbs.memory_api import MemoryApi
-from laila.peering.wire.frames import MAX_INLINE
+from laila.net.wire.frames import MAX_INLINE
 from laila.pools import (
     FilesystemPool,
     MemoryPool,

@@ -12,7 +12,7 @@ import laila
 from laila.codec import Encoded
 from laila.peering.policy import Policy
 from laila.pools import FilesystemPool, KeyValuePool, MemoryPool, Pool
-from laila.system import buffers
+from laila.system.memory import buffers
 
 SIZE = buffers.MAP_FROM
 

@@ -14,10 +14,10 @@ import pytest
 import laila
 from laila import errors
 from laila.codec import Encoded, encode
+from laila.entries.call_future import ListingFuture
 from laila.macros.defaults import DefaultPolicy
+from laila.net.wire.messages import KEYS, pack
 from laila.peering.peer import Peer
-from laila.peering.verbs.call_future import ListingFuture
-from laila.peering.wire.messages import KEYS, pack
 from laila.pools import FilesystemPool, MemoryPool, Pool, SqlitePool, expiry, manifest_index
 from laila.pools.entries import Entry
 from tests.support.clock import ManualClock

@@ -14,7 +14,7 @@ import laila
 from laila import errors
 from laila.pools import FilesystemPool
 from laila.pools.backends import filesystem
-from laila.system.servers.server_clock import ServerClock
+from laila.servers.server_clock import ServerClock
 from tests.pools.dict_pool import DictPool
 from tests.pools.served_conformance import assert_a_fast_clock_deletes_nothing, shift_clock
 from tests.support.clock import ManualClock

@@ -13,8 +13,8 @@ import pytest
 import laila
 from laila import Entry
 from laila.codec import encode
+from laila.entries.memory_api import MemoryApi
 from laila.errors import EntryNotFound, Immutable, LimitExceeded
-from laila.peering.verbs.memory_api import MemoryApi
 from laila.pools import MemoryPool
 from laila.pools.entries import record_header
 from tests.support.memories import memory_at

@@ -14,8 +14,8 @@ from laila.lab.drivers.compose.file import Table
 from laila.lab.topology import ComposeSpec
 from laila.promises import compose_review
 from laila.promises.inventory import FileReview
-from laila.system.authorities import credential
-from laila.system.keyring import Role
+from laila.trust.authorities import credential
+from laila.trust.keyring import Role
 
 SECRET = laila.new_secret()
 

@@ -23,9 +23,9 @@ from laila.promises.inventory import FileReview, Inventory, PoolInventory, Repli
 from laila.promises.nodes import inventories, laila_system
 from laila.promises.services import is_node, node_services, node_workloads
 from laila.promises.system import offered_workloads
-from laila.system.authorities import credential
-from laila.system.keyring import Role
 from laila.testing import Lab
+from laila.trust.authorities import credential
+from laila.trust.keyring import Role
 
 BARE = Inventory("", {"peers": 7400, "status": 7480}, 6.0, (), (), {}, {})
 IN_SERVER = {"cluster": PoolInventory("postgres", hosts=("db",))}

@@ -14,7 +14,7 @@ from laila.replication.member.tasks import Tasks
 from laila.replication.protocol import ANY
 from laila.replication.storage import history
 from laila.replication.storage.table import Reader
-from laila.system.keyring import Role
+from laila.trust.keyring import Role
 from tests.replication.cluster import Cluster
 from tests.replication.programs import connect
 from tests.replication.scripts import delete, head, large_value, member, write

@@ -15,14 +15,14 @@ import pytest
 
 from laila import Policy
 from laila.errors import BadValue, Busy, Corrupt, NotFound
-from laila.peering.verbs.long_poll import MAX_HOLD, LongPoll
+from laila.net.long_poll import MAX_HOLD, LongPoll
 from laila.replication import client, protocol, timeouts, window
 from laila.replication.member import retention
 from laila.replication.protocol import ANY
 from laila.replication.remote import OWN, RemoteTransport
 from laila.replication.states import BEHIND, OK
 from laila.replication.storage import history, values
-from laila.system.activity import Activity
+from laila.system.runtime.activity import Activity
 from tests.replication import programs
 from tests.replication.cluster import Cluster
 from tests.replication.programs import connect

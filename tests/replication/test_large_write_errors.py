@@ -25,7 +25,7 @@ from laila.errors import (
     QuorumLost,
     StorageError,
 )
-from laila.peering.verbs.long_poll import MAX_HOLD, LongPoll
+from laila.net.long_poll import MAX_HOLD, LongPoll
 from laila.replication import protocol
 from laila.replication.client import Client
 from laila.replication.protocol import ANY

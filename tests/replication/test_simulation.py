@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from laila.system.jitter import jitter
+from laila.system.runtime.jitter import jitter
 from tests.replication.cluster import Cluster
 from tests.replication.invariants import Violation
 from tests.replication.simulator import simulate

@@ -16,7 +16,7 @@ from laila.cli.main import main
 from laila.connection.opening import Storage
 from laila.maif import create_maif
 from laila.pools import SqlitePool
-from laila.system.keyring import Keyring
+from laila.trust.keyring import Keyring
 from tests.coordination.storages import opened_storage
 from tests.peering.support import node
 

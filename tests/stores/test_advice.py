@@ -29,9 +29,9 @@ from laila.errors import (
 from laila.maif import load_maif
 from laila.replication.batch import Batch, Value
 from laila.replication.opening import open_client
-from laila.system.authorities import credential
-from laila.system.identity import Identity
-from laila.system.keyring import Role
+from laila.trust.authorities import credential
+from laila.trust.identity import Identity
+from laila.trust.keyring import Role
 from tests.node.replicated_nodes import address_of
 from tests.stores.machines import Site, artifact_with, command
 from tests.stores.replicated.support import Cluster

@@ -39,7 +39,7 @@ from laila.errors import (
 from laila.maif import load_maif
 from laila.pools import Pool
 from laila.pools.pool_table import PoolTable
-from laila.system.identity import Identity
+from laila.trust.identity import Identity
 from tests.coordination.storages import POSTGRES, S3, opened_storage, postgres_server
 from tests.peering.support import SECRET
 from tests.stores.machines import artifact_with

@@ -11,7 +11,7 @@ import laila
 from laila.artifacts import TrustSet
 from laila.errors import AlreadyPublished, ArtifactError, BadConfig, MixedReplicas, UntrustedSigner
 from laila.maif import load_maif
-from laila.system.identity import Identity
+from laila.trust.identity import Identity
 from tests.stores.machines import Site, artifact_with
 
 SEEDS = Path(__file__).parents[1] / "seeds"

@@ -330,9 +330,9 @@ def _serve() -> list[str]:
 
 def _prepare_openssl() -> None:
     """OpenSSL builds its tables of algorithms on first use, which would take 8 ms in every child."""
-    from laila.peering.transport import tls
-    from laila.system import identity
-    from laila.system.secret import new_secret
+    from laila.net.transport import tls
+    from laila.trust import identity
+    from laila.trust.secret import new_secret
 
     tls.make_context(identity.Identity.ephemeral(), new_secret(), server=True)
 

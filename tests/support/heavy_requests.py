@@ -7,11 +7,11 @@ from typing import Any, NamedTuple
 
 from laila import constant
 from laila.codec import Buffer, Encoded
+from laila.entries.call_future import CallFuture
+from laila.entries.versioned_operations import SERVICE, VersionedRequest
 from laila.errors import Busy, EntryNotFound, LailaError, LimitExceeded, ProtocolError
+from laila.net.wire.messages import Opcode, pack_call, split_records
 from laila.peering.peer import Peer
-from laila.peering.verbs.call_future import CallFuture
-from laila.peering.verbs.versioned_operations import SERVICE, VersionedRequest
-from laila.peering.wire.messages import Opcode, pack_call, split_records
 from laila.pools.entries import with_payload_in_head
 
 REFUSALS = (Busy, EntryNotFound, LimitExceeded, ProtocolError)

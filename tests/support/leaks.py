@@ -6,7 +6,7 @@ collected. Whatever is new and does not end within `GRACE` is an error in the te
     tests/pools/test_pools.py has leaked:
       <socket.socket fd=14, family=2, type=1, proto=0, laddr=('127.0.0.1', 41286)>
         created during tests/pools/test_pools.py::test_reconnects
-          laila/peering/transport/dialer.py:88 in connect
+          laila/net/transport/dialer.py:88 in connect
 
 A leaked object is then kept until the process ends. Otherwise its ResourceWarning would fail whichever test runs when
 the object is collected. Nor is a later module blamed for the sockets of a leaked thread, which may connect again and

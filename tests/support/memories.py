@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import laila
-from laila.peering.verbs.memory_api import MemoryApi
+from laila.entries.memory_api import MemoryApi
 from laila.pools import MemoryPool, Pool, SqlitePool
 from tests.peering.support import SECRET, node
 

@@ -14,7 +14,7 @@ from typing import Any
 from laila.cli.status import HttpResponse, get
 from laila.errors import LailaError
 from laila.node.settings import ListenAddress
-from laila.system.secret import new_secret
+from laila.trust.secret import new_secret
 from tests.support import forked
 from tests.support.ports import free_port
 from tests.support.waiting import wait_until

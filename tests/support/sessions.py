@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from laila.peering.wire.frames import Event
-from laila.peering.wire.session import Session
+from laila.net.wire.frames import Event
+from laila.net.wire.session import Session
 
 
 class FedSession(Session):

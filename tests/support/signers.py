@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from laila.artifacts import Signer, TrustSet
-from laila.system.identity import Identity
+from laila.trust.identity import Identity
 
 
 @pytest.fixture

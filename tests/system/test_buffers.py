@@ -7,8 +7,8 @@ import mmap
 import pytest
 
 from laila.codec import Encoded
-from laila.peering.limits import MIB
-from laila.system import buffers
+from laila.net.limits import MIB
+from laila.system.memory import buffers
 
 
 def test_a_large_buffer_is_copied_in_small_pieces(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -11,7 +11,7 @@ from contextvars import ContextVar
 import pytest
 
 from laila.errors import DeadlineExceeded
-from laila.system.concurrency import in_parallel, wait_until
+from laila.system.runtime.concurrency import in_parallel, wait_until
 
 
 def test_wait_until_returns_the_first_result_that_ends_the_wait() -> None:
@@ -85,7 +85,7 @@ def test_the_caller_does_the_work_when_no_thread_can_start(monkeypatch: pytest.M
 INTERRUPTED = """
 import signal, threading, time
 from unittest.mock import Mock
-from laila.system.concurrency import in_parallel
+from laila.system.runtime.concurrency import in_parallel
 from laila.system.line_channel import run_to_end
 started, finished = threading.Event(), threading.Event()
 

@@ -21,7 +21,7 @@ from laila.maif import create_maif
 from laila.pools import FilesystemPool
 from laila.stores.shared import certificate_file
 from laila.system.files import format_file
-from laila.system.secret import new_secret
+from laila.trust.secret import new_secret
 
 
 @dataclass(frozen=True)

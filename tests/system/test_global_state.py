@@ -93,7 +93,7 @@ def test_the_linter_refuses_calls_that_change_global_state() -> None:
     source = "import logging, random, signal, warnings\n" + "\n".join(calls)
     command = [sys.executable, "-m", "ruff", "check", "--no-cache", "--output-format=json"]
     done = subprocess.run(
-        [*command, "--stdin-filename=laila/peering/dialer.py"],
+        [*command, "--stdin-filename=laila/net/dialer.py"],
         input=source,
         cwd=ROOT,
         capture_output=True,

@@ -72,7 +72,7 @@ with laila.ReplicatedStore([f"{sys.argv[1]}/{name}" for name in "abc"]) as store
     print(together(save))
 """
 DEADLINES = """
-from laila.system.timers import call_later
+from laila.system.runtime.timers import call_later
 
 def schedule(seconds):
     laila.memorize(laila.constant(1, ttl=seconds)).wait()

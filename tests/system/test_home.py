@@ -21,7 +21,7 @@ from laila.locks.kubernetes_gateway import KubernetesAddress
 from laila.node import settings
 from laila.pools import FilesystemPool, SqlitePool
 from laila.system.files import mounts
-from laila.system.identity import Identity
+from laila.trust.identity import Identity
 from tests.support.homeless import lose_home
 
 HOST = SimpleNamespace(known_hosts="", key="~/key")

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from laila.pools import SqlitePool
-from laila.system.servers import interrupts
+from laila.system.runtime import interrupts
 from tests.coordination.storages import opened_storage
 from tests.locks.servers import WAIT_TIMEOUT, RedisServer, advisory, started
 from tests.peering.support import SECRET

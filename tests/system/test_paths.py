@@ -20,8 +20,8 @@ from laila.pools import FilesystemPool, SqlitePool
 from laila.replication.addresses import address_of
 from laila.system.files.durable_files import cache_home
 from laila.system.files.paths import expanded, local_path
-from laila.system.identity import client_identity
 from laila.testing import Lab
+from laila.trust.identity import client_identity
 
 ADDRESS = "postgresql://app:hunter2@db/app"
 USES = {

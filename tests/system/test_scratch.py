@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 
 from laila.errors import StorageError
-from laila.system import buffers
 from laila.system.files.extents import THRESHOLD
 from laila.system.files.mounts import mount_of
-from laila.system.scratch import Scratch
+from laila.system.memory import buffers
+from laila.system.memory.scratch import Scratch
 
 pytestmark = pytest.mark.linux
 TMPFS = "/dev/shm"  # noqa: S108  # nothing is written there

@@ -8,9 +8,9 @@ import pytest
 from laila.errors import BadConfig
 from laila.macros import arguments
 from laila.system.files.text_files import open_text, read_text
-from laila.system.keyring import keyring_of
-from laila.system.secret import new_secret, read_secrets
 from laila.system.tables import MAX_KEY_PARTS, parse_toml
+from laila.trust.keyring import keyring_of
+from laila.trust.secret import new_secret, read_secrets
 
 SAVED = pytest.mark.parametrize(
     ("encoding", "newline"), [("utf-8-sig", "\n"), ("utf-8", "\r\n"), ("utf-8-sig", "\r\n")]

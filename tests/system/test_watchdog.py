@@ -11,7 +11,7 @@ PROGRAM = """
 import os, queue, resource, sys, threading, time
 from laila.system import timers
 timers.LINGER = 0.01
-from laila.system.watchdog import Watchdog
+from laila.system.runtime.watchdog import Watchdog
 descriptors = len(os.listdir("/dev/fd"))
 limits = resource.getrlimit(resource.RLIMIT_NOFILE)
 {setup}

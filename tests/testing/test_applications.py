@@ -20,7 +20,7 @@ from laila.lab.run import defects
 from laila.lab.run.lab import LabController
 from laila.lab.run.plan import Plan, RunOptions, plan_check
 from laila.promises import topologies
-from laila.system.concurrency import wait_until
+from laila.system.runtime.concurrency import wait_until
 from laila.testing import Lab, RuleBasedWorkload, operation
 
 pytestmark = [pytest.mark.real, pytest.mark.container]

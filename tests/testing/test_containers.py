@@ -16,9 +16,9 @@ import laila
 from laila.errors import BadConfig, LabError, QuorumLost, WeakSecret
 from laila.lab.drivers.docker import engine
 from laila.maif import create_maif
-from laila.system.secret import new_secret
 from laila.testing import Lab
 from laila.testing.containers import LailaCluster, LailaContainer
+from laila.trust.secret import new_secret
 from tests.support.compose_projects import IMAGE, need_testcontainers
 from tests.support.ports import free_port
 

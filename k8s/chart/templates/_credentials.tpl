@@ -1,5 +1,5 @@
 {{/*
-Derives a credential from the secret, as laila/system/authorities.py does. Helm has SHA-256 and X.509, but
+Derives a credential from the secret, as laila/trust/authorities.py does. Helm has SHA-256 and X.509, but
 no function for HMAC or for public keys. All keys are passed in hex.
 */}}
 {{- define "laila.credential" -}}

@@ -20,8 +20,8 @@ from typing import Any, TypeVar
 
 from laila.agents.sigterm import forward_sigterm, stop_forwarding
 from laila.system.clock import SYSTEM
-from laila.system.forks import connected, unlocked_in_child
-from laila.system.keyring import ReloadingKeyring
+from laila.system.runtime.forks import connected, unlocked_in_child
+from laila.trust.keyring import ReloadingKeyring
 
 T = TypeVar("T")
 log = logging.getLogger("laila.keeper")

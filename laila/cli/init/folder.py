@@ -9,10 +9,10 @@ from pathlib import Path
 from laila.cli.init.ignore_files import require_untracked
 from laila.cli.init.project import CLUSTER, CREDENTIALS, SECRET, has_content
 from laila.errors import BadConfig
-from laila.system import authorities
 from laila.system.files import durable_files
-from laila.system.keyring import ReloadingKeyring, Role
-from laila.system.secret import new_secret
+from laila.trust import authorities
+from laila.trust.keyring import ReloadingKeyring, Role
+from laila.trust.secret import new_secret
 
 
 def write_files(directory: Path, files: Mapping[str, bytes]) -> list[str]:

@@ -18,8 +18,8 @@ from laila.errors import BadConfig, LailaError, StorageError
 from laila.system.display.formatting import plain
 from laila.system.files.paths import local_path
 from laila.system.files.privacy import make_private
-from laila.system.keyring import Keyring, Role, command_keyring
-from laila.system.secret import new_secret
+from laila.trust.keyring import Keyring, Role, command_keyring
+from laila.trust.secret import new_secret
 
 if TYPE_CHECKING:
     from laila.artifacts.trust import Renewed
@@ -75,7 +75,7 @@ def new(arguments: argparse.Namespace) -> None:
     json='print {"credentials": ["…"]}',
 )
 def credential(arguments: argparse.Namespace) -> None:
-    from laila.system import authorities
+    from laila.trust import authorities
 
     role = Role[arguments.role.upper()]
     lines = [

@@ -29,7 +29,7 @@ from laila.errors import BadConfig, DeadlineExceeded, ProtocolError, Unreachable
 from laila.system import ssh
 from laila.system.files.durable_files import fsync, reported
 from laila.system.line_channel import run_to_end
-from laila.system.secret import read_secrets
+from laila.trust.secret import read_secrets
 
 COMMAND_TIMEOUT = 60.0
 _CREDENTIALS = ("read-credential", "write-credential")

@@ -29,13 +29,13 @@ from laila.errors import (
     StorageError,
     Unreachable,
 )
-from laila.system.authorities import credential
 from laila.system.files.durable_files import fsync, reported
 from laila.system.files.paths import expanded
 from laila.system.files.privacy import make_private
 from laila.system.files.text_files import decode
-from laila.system.keyring import Role, role_of
-from laila.system.secret import new_secret, weakness
+from laila.trust.authorities import credential
+from laila.trust.keyring import Role, role_of
+from laila.trust.secret import new_secret, weakness
 
 Contents = Mapping[SecretCopy, tuple[str, ...]]
 ROUNDS = ("accept the new secret too", "use the new secret", "retire the old secret")

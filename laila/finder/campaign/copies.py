@@ -15,7 +15,7 @@ from laila.lab.run.lab import LabController
 from laila.lab.run.plan import Plan
 from laila.lab.run.signals import uninterruptible
 from laila.lab.topology import ComposeSpec
-from laila.system.concurrency import in_parallel
+from laila.system.runtime.concurrency import in_parallel
 
 _MAX_DEFAULT = 8
 

@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 from laila.finder.databases.mysql_session import MySqlSession, StatementFailed
 from laila.finder.databases.mysql_tables import PREFIX, UNREADABLE, Catalog, Layout, Place, digest, quote
-from laila.system.concurrency import wait_until
+from laila.system.runtime.concurrency import wait_until
 
 LOG = "mysql.laila_lab_log"
 UNDO = "@laila_lab_undo"

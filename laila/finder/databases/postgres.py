@@ -18,9 +18,9 @@ from laila.finder.databases.net_effect import Image, repairs
 from laila.finder.databases.postgres_sessions import NotInstalled, PostgresSessions
 from laila.finder.databases.postgres_sql import GATE, HOLD_NUMBERS, LAB
 from laila.finder.databases.quoting import quote_text
-from laila.system.concurrency import wait_until
 from laila.system.display.formatting import quantity
 from laila.system.grouping import grouped
+from laila.system.runtime.concurrency import wait_until
 
 _TEMPLATE = "template1"
 _VACUUM_AFTER = 1000

@@ -34,9 +34,9 @@ from laila.lab.drivers.run_registry import Run
 from laila.lab.drivers.supervised import HELLO_TIMEOUT, SupervisorGone
 from laila.lab.remote.supervisor import NODE, RUN, SIGNAL_TIMEOUT, TOKEN
 from laila.lab.topology import BESIDE, Topology, VolumeSpec
-from laila.system.concurrency import wait_until
 from laila.system.host_port import format_address
 from laila.system.line_channel import LineChannel, Output, Program, run_to_end
+from laila.system.runtime.concurrency import wait_until
 
 _CHUNK = 1 << 19
 """Bytes of a file per message. A line of a channel holds at most 1 MiB."""

@@ -30,7 +30,7 @@ from laila.lab.drivers.client_connection import AgentClient
 from laila.lab.remote.calls import Call, Pin
 from laila.lab.remote.fault_agent.probes import PROBE_PORTS
 from laila.lab.remote.gate import Gate, GateStop
-from laila.system.concurrency import in_parallel
+from laila.system.runtime.concurrency import in_parallel
 
 FACT = "intercepted"
 """The key of the nodes that have had a relay, in the record of a run."""

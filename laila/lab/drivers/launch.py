@@ -25,7 +25,7 @@ from typing import NamedTuple
 from laila.errors import BadConfig
 from laila.lab.drivers.capabilities import SDK_VARIABLE
 from laila.lab.topology import FileSpec, NodeSpec, Topology
-from laila.system.secret import new_secret
+from laila.trust.secret import new_secret
 
 CONTAINER_STATE_DIR = "/var/lib/node"
 """The state directory in a container, unless the node names another."""

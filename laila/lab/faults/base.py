@@ -30,7 +30,7 @@ from laila.lab.drivers.capabilities import Agents, Capability, Shells
 from laila.lab.drivers.client_connection import AgentClient
 from laila.lab.drivers.interception import Interception
 from laila.lab.faults.schedule import ALL, MOST, TIMING, FaultSpec
-from laila.system.concurrency import in_parallel, wait_until
+from laila.system.runtime.concurrency import in_parallel, wait_until
 
 T = TypeVar("T")
 V = TypeVar("V", int, float, str)

@@ -24,7 +24,7 @@ from laila.lab.drivers.capabilities import Pausing
 from laila.lab.faults.base import FaultContext, FaultHadNoEffect, NodeFault, Option, missing_shell
 from laila.lab.faults.probes import run_script, shell_argv
 from laila.lab.faults.schedule import FaultSpec
-from laila.system.concurrency import wait_until
+from laila.system.runtime.concurrency import wait_until
 
 KEPT = ".laila-lab-kept"
 GONE = "gone"

@@ -41,7 +41,7 @@ from laila.lab.faults.probes import (
 )
 from laila.lab.faults.process_faults import NodeProcesses, restart_exited
 from laila.lab.faults.schedule import FaultSpec
-from laila.system.concurrency import in_parallel, wait_until
+from laila.system.runtime.concurrency import in_parallel, wait_until
 
 _OOM_EVENT_DELAY = 2.0
 """Seconds by which an engine may report the lack of memory later than the exit."""

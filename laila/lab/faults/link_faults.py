@@ -31,7 +31,7 @@ from laila.lab.faults.schedule import FaultSpec
 from laila.lab.remote.fault_agent.packet_queue import HOLD
 from laila.lab.remote.fault_agent.probes import PROBE_PORTS
 from laila.lab.topology import KubernetesSpec
-from laila.system.concurrency import in_parallel
+from laila.system.runtime.concurrency import in_parallel
 
 T = TypeVar("T")
 SILENCE_TIMEOUT = 0.8

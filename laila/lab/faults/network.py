@@ -51,8 +51,8 @@ from laila.lab.faults.base import FaultContext
 from laila.lab.faults.link_selection import Route
 from laila.lab.faults.packet_rules import IN, OUT, Addresses, Match
 from laila.lab.remote.fault_agent.probes import PROBE_PORTS
-from laila.system.concurrency import in_parallel
 from laila.system.host_port import split_address
+from laila.system.runtime.concurrency import in_parallel
 
 ANSWERED = "answered"
 _MARGIN = 10.0

@@ -27,8 +27,8 @@ from laila.lab.faults.base import FaultContext, FaultHadNoEffect, NodeFault
 from laila.lab.faults.probes import fsync_seconds
 from laila.lab.faults.process_faults import NodeProcesses, restart_exited
 from laila.lab.faults.schedule import FaultSpec
-from laila.system.concurrency import in_parallel
 from laila.system.files.durable_files import sync_directory
+from laila.system.runtime.concurrency import in_parallel
 
 QUIET_PERIOD = 2.0
 """Seconds in which the nodes write and the lab does not fsync, because that would also save the nodes' data."""

@@ -28,7 +28,7 @@ from laila.lab.faults.base import (
 from laila.lab.faults.probes import KILLED, PeerProbe, exit_message, incarnation, process_tree
 from laila.lab.faults.schedule import FaultSpec
 from laila.lab.remote import proc
-from laila.system.concurrency import in_parallel
+from laila.system.runtime.concurrency import in_parallel
 
 IGNORED = "did not exit within"
 _FULL_SPEED_SECONDS = 0.05

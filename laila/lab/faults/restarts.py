@@ -18,7 +18,7 @@ from laila.errors import LabError, LailaError
 from laila.lab.drivers.base import ALIVE, Driver
 from laila.lab.drivers.capabilities import Restarts, Unsupported
 from laila.lab.faults.base import Fault
-from laila.system.threads import in_threads
+from laila.system.runtime.threads import in_threads
 
 POLL_INTERVAL = 0.5
 """Seconds between two checks for restarts that this process did not cause."""

@@ -19,9 +19,9 @@ from laila.lab.drivers.base import Driver, NodeState
 from laila.lab.faults.base import FaultContext, NodeFault, Option, Unrecovered
 from laila.lab.faults.schedule import HEALED, HOOK, FaultSpec
 from laila.lab.remote.supervisor import last_line
-from laila.system.concurrency import in_parallel, wait_until
 from laila.system.files.bounded_calls import BoundedCalls, NoResponse
 from laila.system.line_channel import Output
+from laila.system.runtime.concurrency import in_parallel, wait_until
 
 EVERY = "every-"
 NEW = "new-"

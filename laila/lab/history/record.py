@@ -32,7 +32,7 @@ from laila.lab.history.assertions import ASSERTION, AssertionRecord
 from laila.lab.history.client_errors import ErrorCounts
 from laila.lab.topology.passwords import Passwords
 from laila.system.closable import Closable
-from laila.system.threads import PollingLock
+from laila.system.runtime.threads import PollingLock
 
 T = TypeVar("T")
 

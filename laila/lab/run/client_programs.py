@@ -10,7 +10,7 @@ from typing import NamedTuple
 from laila.errors import LabError
 from laila.lab.drivers.client_connection import RemoteClient
 from laila.lab.run.client import ProgramClient
-from laila.system.concurrency import in_parallel
+from laila.system.runtime.concurrency import in_parallel
 
 MIN_START_TIMEOUT = 30.0
 """Seconds that a workload's program always gets to start. After that the trial tries again."""

@@ -15,8 +15,8 @@ from laila.lab.drivers.base import Driver, NodeState, unsupported_reason
 from laila.lab.drivers.capabilities import Restarts, Unsupported
 from laila.lab.faults.base import Unrecovered
 from laila.lab.remote.supervisor import last_line
-from laila.system.concurrency import wait_until
-from laila.system.threads import in_threads
+from laila.system.runtime.concurrency import wait_until
+from laila.system.runtime.threads import in_threads
 
 POLL_INTERVAL = 0.5
 """Seconds between two polls of a node."""

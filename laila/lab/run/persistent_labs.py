@@ -18,7 +18,7 @@ from laila.lab.faults import fault_journal, healing
 from laila.lab.run import topology_file
 from laila.lab.run.signals import uninterruptible
 from laila.lab.topology import NodeSpec, Topology
-from laila.system.concurrency import in_parallel, wait_until
+from laila.system.runtime.concurrency import in_parallel, wait_until
 
 _UNRECORDED = Topology("unrecorded", (NodeSpec("node"),))
 """Stands in for the topology of a run without a record. Removing a run needs only its labels."""

@@ -14,7 +14,7 @@ from functools import partial
 from laila.lab.faults.base import FaultContext
 from laila.lab.faults.roles import Roles
 from laila.lab.history.record import ROLE, ROLE_END, History
-from laila.system.threads import in_threads
+from laila.system.runtime.threads import in_threads
 
 INTERVAL = 1.0
 """Seconds between two queries of a role on one node. Each query may start a process there."""

@@ -15,8 +15,8 @@ from laila.lab.report.result import Summary
 from laila.lab.run.client import Client
 from laila.lab.run.client_programs import ProgramKey, Programs
 from laila.lab.workloads.base import ClientId, Workload
-from laila.system.concurrency import wait_until
 from laila.system.host_port import split_address
+from laila.system.runtime.concurrency import wait_until
 
 
 @dataclass(frozen=True, slots=True)

@@ -18,7 +18,7 @@ from laila.lab.report.result import Summary
 from laila.lab.run.progress import ProgressDisplay
 from laila.lab.run.session import SystemSession, Thresholds
 from laila.lab.topology import Topology
-from laila.system.concurrency import in_parallel
+from laila.system.runtime.concurrency import in_parallel
 
 T = TypeVar("T")
 S = TypeVar("S", bound=SystemSession)

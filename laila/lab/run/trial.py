@@ -37,9 +37,9 @@ from laila.lab.run.plan import Plan
 from laila.lab.run.steps import CheckFailed
 from laila.lab.workloads import protocol
 from laila.lab.workloads.base import ClientId, Workload
-from laila.system.concurrency import wait_until
 from laila.system.display.formatting import quantity
-from laila.system.threads import PollingLock, in_threads
+from laila.system.runtime.concurrency import wait_until
+from laila.system.runtime.threads import PollingLock, in_threads
 
 PROGRESS_TIMEOUT = 60.0
 """Seconds to wait for clients to make progress: enough to give up on one that does not start, and start another."""

@@ -31,8 +31,8 @@ from laila.errors import (
 from laila.system import ssh
 from laila.system.closable import Closable
 from laila.system.host_port import split_address
-from laila.system.keyring import Secret
 from laila.system.line_channel import JsonLineClient, LineChannel, LocalProgram
+from laila.trust.keyring import Secret
 
 if TYPE_CHECKING:
     from laila.peering.peer import Peer

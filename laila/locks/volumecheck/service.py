@@ -26,7 +26,7 @@ from laila.locks.volumecheck.steps import ProbeRunner
 from laila.system.json_lines import LineServer, describe_error
 
 if TYPE_CHECKING:
-    from laila.peering.callers import Caller
+    from laila.net.callers import Caller
 
 
 def run() -> int:

@@ -41,7 +41,7 @@ from laila.system.files.mounts import mount_of
 from laila.system.files.revalidation import MISSING, await_current
 from laila.system.files.staging import Staging
 from laila.system.files.volume_verdict import VolumeVerdict
-from laila.system.jitter import jitter
+from laila.system.runtime.jitter import jitter
 
 MAX_WAIT = 5.0
 """Maximum seconds that one step may wait or work; a coordinator that wants more asks again."""

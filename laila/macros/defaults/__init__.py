@@ -9,8 +9,8 @@ place. So `import laila` still reaches the check in `errors` after laila-core ha
 from __future__ import annotations
 
 from laila.macros.modules import raise_missing
+from laila.net.transport.tcp import Listener as DefaultTCPIPProtocol
 from laila.peering.policy import Policy as DefaultPolicy
-from laila.peering.transport.tcp import Listener as DefaultTCPIPProtocol
 from laila.pools.backends.memory import MemoryPool as DefaultPool
 
 DefaultTCPProtocol = DefaultTCPIPProtocol

@@ -64,9 +64,9 @@ from laila.pools.record_format import (
     peek_many,
     unpack,
 )
-from laila.system.buffers import foreseen, same
+from laila.servers.server_clock import ServerClock
+from laila.servers.store_argument import StoreArgument
 from laila.system.clock import SYSTEM, Clock
-from laila.system.display.store_argument import StoreArgument
 from laila.system.files import inotify, syncfs
 from laila.system.files.durable_files import (
     TEMPORARY,
@@ -88,12 +88,12 @@ from laila.system.files.record_locks import OPEN_FLAGS, RecordLock
 from laila.system.files.revalidation import SMB, await_current, read_current, refresh_listing, revalidate
 from laila.system.files.staging import DIRECT, Changes, Staging
 from laila.system.files.volume_verdict import VolumeGuard
-from laila.system.forks import unlocked_in_child
-from laila.system.servers.server_clock import ServerClock
-from laila.system.subscriptions import FEED_TURN, Feed, Notifications
+from laila.system.memory.buffers import foreseen, same
+from laila.system.runtime.forks import unlocked_in_child
+from laila.system.runtime.subscriptions import FEED_TURN, Feed, Notifications
 
 if TYPE_CHECKING:
-    from laila.system.spool import Placement
+    from laila.system.memory.spool import Placement
 
 T = TypeVar("T")
 _Reader = Callable[[Path], tuple[Buffer | Extent, int]]

@@ -17,9 +17,9 @@ from laila.pools.backend import Backend, Usage, encode_keys
 from laila.pools.base import Pool, PoolCapabilities
 from laila.pools.entries import deadline_of
 from laila.pools.record_format import pack, unpack
+from laila.servers.server_clock import ServerClock
 from laila.system.clock import SYSTEM
-from laila.system.forks import unlocked_in_child
-from laila.system.servers.server_clock import ServerClock
+from laila.system.runtime.forks import unlocked_in_child
 
 
 class KeyValuePool(Pool):

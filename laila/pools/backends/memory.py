@@ -19,9 +19,9 @@ from laila.pools.backend import Backend, Searchable, Usage, Versioned, check_key
 from laila.pools.backends.name_index import NameIndex, has_same_name
 from laila.pools.base import Pool, PoolCapabilities
 from laila.pools.ids import random_id
-from laila.system.buffers import readonly, same
-from laila.system.forks import unlocked_in_child
-from laila.system.mutex import new_mutex
+from laila.system.memory.buffers import readonly, same
+from laila.system.runtime.forks import unlocked_in_child
+from laila.system.runtime.mutex import new_mutex
 
 _SHORT_KEY = 256  # characters; an ASCII key up to this length cannot exceed MAX_KEY_BYTES
 _RECORD_OVERHEAD = 400

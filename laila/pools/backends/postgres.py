@@ -50,13 +50,9 @@ from laila.pools.backends.server import ServerBackend, ServerOptions, system_rea
 from laila.pools.base import Pool, PoolCapabilities
 from laila.pools.record_format import pack, packed_size, unpack
 from laila.pools.store_binding import ID_KEY
-from laila.system import buffers, forks
-from laila.system.clock import SYSTEM
-from laila.system.concurrency import wait_until
-from laila.system.display.store_argument import StoreArgument
-from laila.system.servers.postgres_address import PostgresAddress
-from laila.system.servers.postgres_schemas import begin_creation, has_pool_table
-from laila.system.servers.postgres_session import (
+from laila.servers.postgres_address import PostgresAddress
+from laila.servers.postgres_schemas import begin_creation, has_pool_table
+from laila.servers.postgres_session import (
     INSUFFICIENT_PRIVILEGE,
     Failed,
     PostgresSession,
@@ -65,11 +61,16 @@ from laila.system.servers.postgres_session import (
     Value,
     lost_client_settings,
 )
-from laila.system.servers.server_address import (
+from laila.servers.server_address import (
     UnsuitableServerError,
     client_library,
 )
-from laila.system.subscriptions import ANY_KEY, FEED_TURN, Feed, Notifications
+from laila.servers.store_argument import StoreArgument
+from laila.system.clock import SYSTEM
+from laila.system.memory import buffers
+from laila.system.runtime import forks
+from laila.system.runtime.concurrency import wait_until
+from laila.system.runtime.subscriptions import ANY_KEY, FEED_TURN, Feed, Notifications
 
 CHUNK = 2 << 20  # libpq copies a row several times, and each connection keeps buffers of that size
 """Maximum bytes of an entry in one row."""

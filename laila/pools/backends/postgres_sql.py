@@ -13,7 +13,7 @@ from __future__ import annotations
 import functools
 from collections.abc import Iterable
 
-from laila.system.servers.postgres_session import SERVER_STARTED, SYNCHRONOUS_COMMIT
+from laila.servers.postgres_session import SERVER_STARTED, SYNCHRONOUS_COMMIT
 
 SCHEMA = """
 CREATE TABLE IF NOT EXISTS laila_records (

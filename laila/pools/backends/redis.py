@@ -39,11 +39,11 @@ from laila.pools.backends.server import ServerBackend, ServerOptions, system_rea
 from laila.pools.base import Pool, PoolCapabilities
 from laila.pools.record_format import PREFIX_BYTES, pack, unpack
 from laila.pools.store_binding import ID_KEY
-from laila.system import buffers
-from laila.system.display.store_argument import StoreArgument
-from laila.system.servers.redis_client import Command, RedisClient, RedisReply
-from laila.system.servers.server_address import UnsuitableServerError, client_library, without_password
-from laila.system.subscriptions import FEED_TURN, Feed, Notifications
+from laila.servers.redis_client import Command, RedisClient, RedisReply
+from laila.servers.server_address import UnsuitableServerError, client_library, without_password
+from laila.servers.store_argument import StoreArgument
+from laila.system.memory import buffers
+from laila.system.runtime.subscriptions import FEED_TURN, Feed, Notifications
 
 MAX_VALUE = 512 << 20
 """Maximum bytes of one value, by the server's default setting."""

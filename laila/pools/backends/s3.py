@@ -73,10 +73,11 @@ from laila.pools.record_format import (
     unpack,
 )
 from laila.pools.store_binding import ID_KEY
-from laila.system import buffers, forks
-from laila.system.concurrency import in_parallel
-from laila.system.display.store_argument import StoreArgument
-from laila.system.servers.server_address import ServerAddress, client_library, with_options
+from laila.servers.server_address import ServerAddress, client_library, with_options
+from laila.servers.store_argument import StoreArgument
+from laila.system.memory import buffers
+from laila.system.runtime import forks
+from laila.system.runtime.concurrency import in_parallel
 
 PART = 64 << 20
 """Bytes of a part; objects up to this size are uploaded in one request."""

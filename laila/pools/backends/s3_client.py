@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from laila.pools.backends.s3_listing import MAX_PARALLEL
-from laila.system.jitter import jitter
+from laila.system.runtime.jitter import jitter
 
 TEMPORARY_REFUSALS = ("SlowDown", "TooManyRequests", "429")
 _TEMPORARY_CODES = (*TEMPORARY_REFUSALS, "RequestTimeout")

@@ -16,8 +16,8 @@ from laila.pools.backends.s3 import OPTIONS, TRIES, parse_address, server_of
 from laila.pools.backends.s3_client import new_client
 from laila.pools.backends.s3_listing import ListingCheck, listing
 from laila.pools.backends.server import system_reason
+from laila.servers.server_address import client_library, split
 from laila.system.closable import Closable
-from laila.system.servers.server_address import client_library, split
 
 PART = 16 << 20
 """The size of the first thousand parts of an upload. Later ones are larger, because S3 allows only 10,000."""

@@ -13,7 +13,7 @@ from functools import partial
 from itertools import groupby, islice
 from typing import Any
 
-from laila.system.concurrency import in_parallel
+from laila.system.runtime.concurrency import in_parallel
 
 MAX_PARALLEL = 8
 """Maximum number of parallel requests of a batch."""

@@ -16,7 +16,7 @@ from queue import Empty, SimpleQueue
 from typing import Any
 
 from laila.errors import LailaError
-from laila.system.concurrency import in_parallel
+from laila.system.runtime.concurrency import in_parallel
 
 Request = Callable[[], bool]
 """Makes a change, and returns False if its condition failed."""

@@ -18,8 +18,8 @@ from laila.pools.changes import Changes
 from laila.pools.pool_table import PoolTable
 from laila.pools.record_format import peek_many
 from laila.pools.store_binding import ID_KEY, StoreBinding
-from laila.system.servers.server_address import LOGIN_ADVICE, ServerAddress, split, with_options
-from laila.system.servers.server_clock import ServerClock
+from laila.servers.server_address import LOGIN_ADVICE, ServerAddress, split, with_options
+from laila.servers.server_clock import ServerClock
 
 DEFAULT_POOL = "laila"
 DEFAULT_TIMEOUT = 10.0

@@ -42,9 +42,9 @@ from laila.pools.backend import (
 from laila.pools.backends.name_index import indexed_name, name_range
 from laila.pools.backends.sqlite_database import Database
 from laila.pools.base import Pool, PoolCapabilities, pool_path
-from laila.system import buffers
-from laila.system.display.store_argument import StoreArgument
+from laila.servers.store_argument import StoreArgument
 from laila.system.files.reserve import is_full
+from laila.system.memory import buffers
 
 CHUNK = 1 << 20
 """Bytes of a record in one row."""

@@ -24,7 +24,7 @@ from laila.locks.volumecheck.steps import ProbeRunner
 from laila.promises.clients.base import ClientBase, Request, option, string_field
 from laila.stores.shared import SharedArtifactStore
 from laila.system.files.durable_files import replace_durably
-from laila.system.keyring import cluster_keyring
+from laila.trust.keyring import cluster_keyring
 
 FILLER = 2048
 """The average size of a version's text, in bytes."""

@@ -29,8 +29,8 @@ from laila.promises.clients.base import (
     string_field,
 )
 from laila.system.host_port import split_address
-from laila.system.keyring import Role
-from laila.system.secret import read_secret
+from laila.trust.keyring import Role
+from laila.trust.secret import read_secret
 
 _LOOPBACK = {"": "127.0.0.1", "0.0.0.0": "127.0.0.1", "[::]": "[::1]"}  # noqa: S104  it is not bound
 
@@ -203,7 +203,7 @@ class NodeClient(ClientBase):
 
     def credential(self, request: Request, timeout: float) -> dict[str, Any]:
         """Derive the write credential from the node's secret, as an operator does for applications."""
-        from laila.system.authorities import credential
+        from laila.trust.authorities import credential
 
         return {"credential": credential(read_secret(Path(own_secret_file())), Role.WRITE)}
 

@@ -9,7 +9,7 @@ import os
 from pathlib import Path
 
 from laila.node import config as node_config
-from laila.system.concurrency import wait_until
+from laila.system.runtime.concurrency import wait_until
 
 START_TIMEOUT = 60.0
 """Seconds that the entrypoint of a container may work before it starts the node."""

@@ -37,10 +37,10 @@ from laila.promises.nodes import ENTRY, STORE
 from laila.replication.commands import MAX_INLINE_VALUE
 from laila.replication.pool import ReplicatedPool
 from laila.stores.replicated.store import ReplicatedStore
-from laila.system.concurrency import wait_until
 from laila.system.files.durable_files import sync_directory
 from laila.system.host_port import split_address
-from laila.system.keyring import cluster_keyring
+from laila.system.runtime.concurrency import wait_until
+from laila.trust.keyring import cluster_keyring
 
 T = TypeVar("T")
 JOIN_TIMEOUT = 40.0

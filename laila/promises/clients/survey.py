@@ -7,11 +7,11 @@ import os
 from pathlib import Path
 from urllib.parse import parse_qs, urlsplit
 
+from laila.entries.versioned_operations import SERVICE as VERSIONS
+from laila.net.callers import REPLICA_SERVICE
 from laila.node import config as node_config
 from laila.node.pools import PoolConfig, address_of, open_pool
 from laila.peering.access_rules import PEER_LIST, RELAY, AccessRules
-from laila.peering.callers import REPLICA_SERVICE
-from laila.peering.verbs.versioned_operations import SERVICE as VERSIONS
 from laila.pools.backend import PoolIdentity, Served
 from laila.pools.backends.server import ServerOptions
 from laila.pools.pool_registry import ALPHA
@@ -19,10 +19,10 @@ from laila.pools.schemes import SERVER_KINDS
 from laila.promises.clients.base import CLIENT_NAME
 from laila.promises.clients.own_node import node_processes
 from laila.promises.inventory import Inventory, PoolInventory, ReplicaInventory
+from laila.servers.server_address import quoted
 from laila.system.files.mounts import mount_of
 from laila.system.files.shipped import PACKAGE, fingerprint_of
-from laila.system.keyring import ReloadingKeyring
-from laila.system.servers.server_address import quoted
+from laila.trust.keyring import ReloadingKeyring
 from laila.version import full_version
 
 

@@ -22,8 +22,8 @@ from laila.lab.run.session import SystemSession
 from laila.lab.run.steps import StepContext
 from laila.promises.commands import command
 from laila.promises.summary import summarize
-from laila.system.concurrency import wait_until
-from laila.system.secret import new_secret
+from laila.system.runtime.concurrency import wait_until
+from laila.trust.secret import new_secret
 
 MACHINE = Path(__file__).with_name("machine.sh")
 SERVER = "server"

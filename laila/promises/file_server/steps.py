@@ -23,8 +23,8 @@ from laila.locks.volumecheck import check
 from laila.locks.volumecheck.nodes import AgentNode
 from laila.promises.clients.lists import ARTIFACT, ENTRY
 from laila.promises.file_server.session import LEASE, SERVER_KINDS, FileServerSession
-from laila.system.concurrency import in_parallel
 from laila.system.files.volume_verdict import BAD, SAFE, UNKNOWN
+from laila.system.runtime.concurrency import in_parallel
 
 FORMS = (ARTIFACT, ENTRY)
 _LATE = [(op, form) for op in ("add", "remove") for form in FORMS]

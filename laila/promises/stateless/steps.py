@@ -17,8 +17,8 @@ from laila.lab.faults.schedule import FaultSpec
 from laila.lab.run.load import aimed_faults
 from laila.lab.run.steps import Step, StepContext
 from laila.promises.nodes import CLUSTER, PORTS
-from laila.system.concurrency import in_parallel, wait_until
 from laila.system.host_port import split_address
+from laila.system.runtime.concurrency import in_parallel, wait_until
 
 SERVER = "server"
 STANDBY = "standby"

@@ -14,7 +14,7 @@ from laila.lab.faults.schedule import FaultSpec
 from laila.lab.faults.turn_runner import run_turn
 from laila.lab.run.steps import SkipStep
 from laila.promises.session import LailaSession
-from laila.system.concurrency import wait_until
+from laila.system.runtime.concurrency import wait_until
 
 JUMP = 86_400
 """Seconds by which the clocks jump."""

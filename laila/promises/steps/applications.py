@@ -18,7 +18,7 @@ from laila.pools.pool_registry import ALPHA
 from laila.promises.commands import command
 from laila.promises.nodes import inventories, pools_of, surroundings, writable_shared_pools
 from laila.promises.session import LailaSession
-from laila.system.concurrency import wait_until
+from laila.system.runtime.concurrency import wait_until
 
 _RETRY_INTERVAL = 0.5
 _REFUSALS = ("AuthenticationFailed", "AccessDenied", "UnknownPool")

@@ -36,7 +36,7 @@ from laila.promises.link_monitor import POLL_INTERVAL, Observation
 from laila.promises.nodes import laila_system, pools_of
 from laila.promises.session import LailaSession
 from laila.promises.steps import replicas
-from laila.system.concurrency import wait_until
+from laila.system.runtime.concurrency import wait_until
 
 LINK_ERRORS = frozenset({"PeerLost", "Unreachable", "UnknownPeer"})
 """The errors with which a call to a node that is down may end."""

@@ -21,8 +21,8 @@ from laila.promises.nodes import MIN_REPLICAS, inventories, shared_pools, store_
 from laila.promises.session import LailaSession
 from laila.promises.stand_ins import storage_at
 from laila.promises.steps import replicas
-from laila.system.concurrency import wait_until
 from laila.system.grouping import grouped
+from laila.system.runtime.concurrency import wait_until
 
 _POLL_INTERVAL = 0.5
 _OVERHEAD = 12 << 20

@@ -23,8 +23,8 @@ from laila.promises.session import LailaSession
 from laila.promises.steps import replicas
 from laila.promises.steps.members import wait_for_voters
 from laila.replication import timeouts
-from laila.system.concurrency import wait_until
 from laila.system.files.reserve import kept_free
+from laila.system.runtime.concurrency import wait_until
 
 MIN_STATE_MIB = 256
 """The size of the disks that the nodes need for this step."""

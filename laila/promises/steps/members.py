@@ -24,7 +24,7 @@ from laila.promises.nodes import ENTRY
 from laila.promises.session import LailaSession
 from laila.promises.steps import replicas
 from laila.replication import timeouts
-from laila.system.concurrency import wait_until
+from laila.system.runtime.concurrency import wait_until
 
 
 @dataclass

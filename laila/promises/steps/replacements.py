@@ -19,7 +19,7 @@ from laila.lab.topology import KubernetesSpec
 from laila.promises.nodes import has_usable_store
 from laila.promises.session import LailaSession
 from laila.promises.stand_ins import hooks_on, replica_storage, volume_storage
-from laila.system.concurrency import wait_until
+from laila.system.runtime.concurrency import wait_until
 
 _RETRY_INTERVAL = 0.5
 _GRACE = 3.0

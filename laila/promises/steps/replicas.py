@@ -26,7 +26,7 @@ from laila.lab.run.load import aimed_faults
 from laila.lab.run.steps import SkipStep
 from laila.promises.nodes import ENTRY, replicas_of, store_of
 from laila.promises.session import PATIENT, LailaSession
-from laila.system.concurrency import wait_until
+from laila.system.runtime.concurrency import wait_until
 
 _POLL_INTERVAL = 0.1
 _MAX_LINES = 8

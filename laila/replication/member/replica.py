@@ -23,7 +23,7 @@ from laila.replication.storage.directory import Directory
 from laila.replication.storage.table import as_os_error, is_damage
 from laila.system.files.durable_files import storage_error
 from laila.system.files.reserve import is_full
-from laila.system.keyring import Role
+from laila.trust.keyring import Role
 
 log = logging.getLogger("laila.replication")
 

@@ -52,7 +52,7 @@ from laila.replication.storage.history import Change
 from laila.replication.storage.snapshots import Snapshot, snapshot_ended
 from laila.replication.storage.table import PAGE_BYTES, ROW_OVERHEAD, Reader, TableDamaged, size_of
 from laila.replication.storage.values import Values
-from laila.system.keyring import Role
+from laila.trust.keyring import Role
 from laila.version import LEVEL, full_version
 
 # Each limit is for one role, so that readers can starve neither writers nor members.

@@ -39,9 +39,9 @@ from laila.replication.protocol import MAX_PIECES, Missing, Pieces
 from laila.replication.storage.directory import Directory
 from laila.replication.storage.values import IncomingValue, Piece
 from laila.replication.window import FULL_PIECE, MAX_REQUESTS, MAX_WINDOW, Flight, Window
-from laila.system import buffers
 from laila.system.files.durable_files import sync_directory
 from laila.system.files.extents import Extent, pieces_of
+from laila.system.memory import buffers
 
 log = logging.getLogger("laila.replication")
 

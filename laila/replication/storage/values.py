@@ -29,7 +29,7 @@ from laila.system.files.durable_files import (
 )
 from laila.system.files.extents import Extent
 from laila.system.files.mounts import mount_of
-from laila.system.spool import link_file
+from laila.system.memory.spool import link_file
 
 READING = os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NONBLOCK
 _PIECE = 64 << 10

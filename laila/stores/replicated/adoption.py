@@ -23,7 +23,7 @@ from laila.replication.replica_table import ReplicaTable, name_of
 from laila.stores import rows
 from laila.stores.keys import StoreKeys
 from laila.stores.shared.certificate_file import CertificateFile
-from laila.system import buffers
+from laila.system.memory import buffers
 from laila.system.name_rules import check_name
 
 log = logging.getLogger("laila.stores.replicated")

@@ -23,17 +23,17 @@ from laila.replication.client import Client
 from laila.replication.commands import Row
 from laila.replication.opening import ForkSafeClient
 from laila.replication.replica_table import ReplicaTable, name_of, replica_key
+from laila.servers.store_argument import StoreArgument
 from laila.stores import rows
 from laila.stores.base import Store, for_coroutines
 from laila.stores.replicated.adoption import adopt_files
 from laila.stores.rows import VersionSummary, key_of
 from laila.stores.table_store import TableStore
-from laila.system.display.store_argument import StoreArgument
-from laila.system.keyring import Secret
+from laila.trust.keyring import Secret
 
 if TYPE_CHECKING:
     from laila.peering.policy import Policy
-    from laila.system.identity import Identity
+    from laila.trust.identity import Identity
 
 
 class ReplicatedStore(Store):

@@ -46,7 +46,7 @@ from laila.system.files.durable_files import (
     reported_unless_missing,
     sweep,
 )
-from laila.system.forks import unlocked_in_child
+from laila.system.runtime.forks import unlocked_in_child
 
 _CHUNK = 16 << 20
 

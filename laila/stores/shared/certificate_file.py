@@ -27,7 +27,7 @@ from laila.system.files.durable_files import make_directory, replace_durably, re
 from laila.system.files.format_file import REPLICA_FORMATS, SHARED, FormatFile
 from laila.system.files.mounts import Disk
 from laila.system.files.revalidation import revalidate
-from laila.system.keyring import Keyring
+from laila.trust.keyring import Keyring
 
 _NOT_OURS = ("lost+found", ".snapshot")
 """Directories of the file system itself, which nodes cannot read or cannot write."""

@@ -16,7 +16,7 @@ from laila.artifacts import Artifact, TrustSet, create_maif
 from laila.artifacts.signing import agent_id_of
 from laila.connection.opening import Storage, directory_of, identity_for, open_table, secret_for
 from laila.errors import ArtifactNotFound, BadValue, Closed
-from laila.peering.limits import GIB
+from laila.net.limits import GIB
 from laila.stores.base import Store
 from laila.stores.keys import StoreKeys
 from laila.stores.shared.certificate_file import CertificateFile
@@ -25,12 +25,12 @@ from laila.stores.shared.publisher import some_signers
 from laila.stores.shared.store_directory import StoreDirectory
 from laila.system.files.durable_files import cache_home
 from laila.system.files.paths import local_path
-from laila.system.keyring import Secret
+from laila.trust.keyring import Secret
 
 if TYPE_CHECKING:
     from laila.locks import Holder, LockService
     from laila.stores.shared.on_pool import OnPool
-    from laila.system.identity import Identity
+    from laila.trust.identity import Identity
 
 CACHE_BYTES = 4 * GIB
 _FIRST_POLL = 0.01

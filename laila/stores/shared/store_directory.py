@@ -30,9 +30,9 @@ from pathlib import Path
 from typing import TypeVar
 
 from laila.errors import RolledBack, StorageError
+from laila.servers.store_argument import StoreArgument
 from laila.stores.rollback_guard import HighWaterMark
 from laila.system.clock import SYSTEM
-from laila.system.display.store_argument import StoreArgument
 from laila.system.files.durable_files import (
     closing,
     fsync,

@@ -40,9 +40,9 @@ from laila.stores.rollback_guard import (
 from laila.stores.shared.cache import Cache
 from laila.stores.shared.store_directory import StoreDirectory
 from laila.stores.shared.store_locks import StoreLocks
-from laila.system import buffers
 from laila.system.files.durable_files import reported_unless_missing, storage_error, sync_directory
 from laila.system.files.revalidation import SMB
+from laila.system.memory import buffers
 from laila.system.name_rules import refuse_case_clash
 
 T = TypeVar("T")

@@ -1,6 +1,6 @@
 """`Extent`: bytes in a file that stand in for a buffer, so that a node need not hold a large value in memory.
 
-Only a pool with a spool (system/spool.py) takes and returns extents. Code that may get one uses `pieces_of`.
+Only a pool with a spool (system/memory/spool.py) takes and returns extents. Code that may get one uses `pieces_of`.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import Protocol, cast
 
 from laila.codec import Buffer
-from laila.system.activity import checkpoint
+from laila.system.runtime.activity import checkpoint
 
 BLOCK = 512 << 10
 """The bytes that are read, written and verified at once."""

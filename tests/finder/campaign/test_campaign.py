@@ -24,7 +24,7 @@ from laila.lab.report.recheck import recheck
 from laila.lab.run.lab import LabController
 from laila.lab.run.plan import Plan, RunOptions
 from laila.lab.run.signals import interruptible
-from laila.system.concurrency import wait_until
+from laila.system.runtime.concurrency import wait_until
 from laila.testing import Lab, at_end, eventually, operation, sometimes, unique
 from tests.support.browser import Browser
 from tests.support.compose_projects import ROOT, need_engine

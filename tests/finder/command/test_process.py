@@ -10,7 +10,7 @@ from contextlib import suppress
 import pytest
 
 from laila.lab.remote import proc, supervisor
-from laila.system.concurrency import wait_until
+from laila.system.runtime.concurrency import wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.linux]
 RUNNER = """

@@ -14,7 +14,7 @@ import pytest
 from laila.finder.databases.endpoint import LoginRefused
 from laila.finder.databases.gaps import TOO_MANY
 from laila.finder.databases.mysql_session import MySqlSession, StatementFailed
-from laila.system.concurrency import wait_until
+from laila.system.runtime.concurrency import wait_until
 from tests.finder.databases.applications import KINDS
 from tests.locks.servers import started
 

@@ -13,7 +13,7 @@ from laila.finder.databases import logins
 from laila.finder.databases.access import open_databases, recognize
 from laila.finder.databases.endpoint import Login
 from laila.lab.remote.fault_agent.streams import resolve_below
-from laila.system.concurrency import wait_until
+from laila.system.runtime.concurrency import wait_until
 from tests.lab.remote.servers import MongoDbServer, MySqlServer
 from tests.support.compose_projects import ROOT, need_engine, running, write
 

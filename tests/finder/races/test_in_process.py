@@ -26,7 +26,7 @@ from aiosmtpd.controller import Controller
 from laila.cli.main import main
 from laila.finder.command.program import error_in
 from laila.finder.recheck import recheck_recordings
-from laila.system.concurrency import wait_until
+from laila.system.runtime.concurrency import wait_until
 from tests.finder.databases.applications import KINDS
 from tests.locks.servers import PASSWORD, PostgresServer, RedisServer, started
 from tests.pools.proxies import PgBouncer

@@ -20,7 +20,7 @@ from laila.lab.history.read import read
 from laila.lab.report.run_folder import HISTORY
 from laila.promises import topologies
 from laila.promises.chart import image_values
-from laila.system.concurrency import wait_until
+from laila.system.runtime.concurrency import wait_until
 from laila.testing import Lab
 from tests.k8s.drills.table import Row
 from tests.k8s.drills.writers import CALL_TIMEOUT, KINDS, Writers

@@ -15,8 +15,8 @@ from laila.lab.faults.base import FaultHadNoEffect
 from laila.lab.faults.process_faults import IGNORED, main_program
 from laila.lab.remote.calls import Hit, Outcome, Protocol
 from laila.lab.remote.gate import Gate, GateStop
-from laila.system.concurrency import wait_until
 from laila.system.host_port import split_address
+from laila.system.runtime.concurrency import wait_until
 from laila.testing import Lab
 from tests.support.compose_projects import need_engine
 

@@ -13,7 +13,7 @@ import pytest
 
 from laila.errors import BadConfig
 from laila.lab.faults.base import FaultHadNoEffect
-from laila.system.concurrency import wait_until
+from laila.system.runtime.concurrency import wait_until
 from laila.testing import Lab
 from tests.support.compose_projects import need_engine
 from tests.support.effort import amount

@@ -25,8 +25,8 @@ from laila.lab.run.plan import Plan, plan_check
 from laila.lab.topology import Topology
 from laila.promises import topologies
 from laila.promises.builtin_topologies import replicated
-from laila.system import concurrency
 from laila.system.line_channel import Output
+from laila.system.runtime import concurrency
 from tests.support.clock import ManualClock
 
 DURATION = 2.0

@@ -19,7 +19,7 @@ from aiosmtpd.controller import Controller
 from laila.lab.remote.calls import Control, Outcome, Protocol, Write
 from laila.lab.remote.gate import Gate, GateStop
 from laila.lab.remote.protocols.base import REPLY, REQUEST
-from laila.system.concurrency import wait_until
+from laila.system.runtime.concurrency import wait_until
 from tests.lab.remote.proxy import Proxy
 from tests.lab.remote.servers import MariaDbServer, MongoDbServer, MySqlServer
 from tests.locks.servers import certify, running

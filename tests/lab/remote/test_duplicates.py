@@ -17,7 +17,7 @@ import pytest
 from laila.lab.remote.calls import Hit, Outcome
 from laila.lab.remote.interference import AFTER, BEFORE, COPY_ANSWERED, OVERLAP, READY
 from laila.lab.remote.protocols.base import REQUEST
-from laila.system.concurrency import wait_until
+from laila.system.runtime.concurrency import wait_until
 from tests.lab.remote.proxy import Peer, Proxy
 
 

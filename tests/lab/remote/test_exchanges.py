@@ -15,7 +15,7 @@ import pytest
 
 from laila.lab.faults.probes import connect_probe
 from laila.lab.remote.exchanges import PORT_PROBE
-from laila.system.concurrency import wait_until
+from laila.system.runtime.concurrency import wait_until
 from tests.lab.remote.proxy import Proxy
 
 

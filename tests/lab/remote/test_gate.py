@@ -13,7 +13,7 @@ import pytest
 
 from laila.lab.remote.gate import Gate
 from laila.lab.remote.protocols.base import REPLY, REQUEST
-from laila.system.concurrency import wait_until
+from laila.system.runtime.concurrency import wait_until
 from tests.lab.remote.proxy import Proxy
 from tests.locks.servers import PostgresServer, running
 

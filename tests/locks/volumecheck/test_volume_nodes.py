@@ -21,7 +21,7 @@ from laila.errors import (
 )
 from laila.locks.volumecheck.nodes import LOCAL, PROBE, AgentNode, NodeLinks, ParticipantSpec, parse
 from laila.peering.policy import Policy
-from laila.system.keyring import command_keyring
+from laila.trust.keyring import command_keyring
 
 pytestmark = pytest.mark.real
 

@@ -22,8 +22,8 @@ from laila import errors
 from laila.pools import FilesystemPool
 from laila.pools.backends import filesystem as filesystem_module
 from laila.pools.backends import unfinished_files
-from laila.system.buffers import MAP_FROM
 from laila.system.files.format_file import FormatFile
+from laila.system.memory.buffers import MAP_FROM
 from tests.pools.durable_conformance import DurablePoolConformance
 from tests.pools.pool_conformance import content, record
 from tests.support.clock import ManualClock

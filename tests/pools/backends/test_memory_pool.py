@@ -16,7 +16,7 @@ from laila.codec import Encoded
 from laila.errors import LimitExceeded
 from laila.pools import DefaultPool, MemoryPool, Pool
 from laila.pools.entries import constant
-from laila.system.buffers import allocate
+from laila.system.memory.buffers import allocate
 from tests.pools.pool_conformance import PoolConformance, content, record
 
 

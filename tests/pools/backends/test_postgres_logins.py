@@ -14,7 +14,7 @@ import pytest
 from laila.errors import LockRefused, StorageError
 from laila.locks import connect
 from laila.pools import PostgresPool
-from laila.system.servers.postgres_schemas import CREATION_LOCK
+from laila.servers.postgres_schemas import CREATION_LOCK
 from tests.coordination.storages import postgres_server
 from tests.locks.servers import PASSWORD, WAIT_TIMEOUT, advisory, query
 from tests.support.waiting import wait_until

@@ -19,8 +19,8 @@ from laila.locks import connect
 from laila.locks.postgres_lock import MAX_WAITERS
 from laila.pools import PostgresPool
 from laila.pools.store_binding import ID_KEY
-from laila.system.servers import postgres_session
-from laila.system.servers.postgres_session import MAX_CONNECTIONS, PostgresSession
+from laila.servers import postgres_session
+from laila.servers.postgres_session import MAX_CONNECTIONS, PostgresSession
 from tests.locks.servers import (
     PASSWORD,
     WAIT_TIMEOUT,

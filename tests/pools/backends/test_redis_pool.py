@@ -12,7 +12,7 @@ import redis
 from laila import constant, errors
 from laila.pools import PoolCapabilities, RedisPool
 from laila.pools.backends import redis as redis_module
-from laila.system.buffers import counted
+from laila.system.memory.buffers import counted
 from tests.locks.servers import PASSWORD, RedisServer, running, started
 from tests.pools.pool_conformance import content, record
 from tests.pools.served_conformance import ServedPoolConformance

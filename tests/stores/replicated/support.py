@@ -14,7 +14,7 @@ from laila.maif import create_maif
 from laila.peering.peer import Peer
 from laila.replication.admin import Admin
 from laila.replication.opening import open_client
-from laila.system.identity import Identity
+from laila.trust.identity import Identity
 from tests.support.running_nodes import Nodes, Running
 from tests.support.waiting import wait_until
 

@@ -17,13 +17,13 @@ import pytest
 import laila
 from laila import Manifest, ReplicatedPool, constant, variable
 from laila.connection.opening import open_table
+from laila.entries.memory_api import MemoryApi
 from laila.errors import AccessDenied, ConditionFailed, Denied, HistoryCompacted, LailaError, Unreachable
-from laila.peering.verbs.memory_api import MemoryApi
 from laila.replication import pool as replicated
 from laila.replication import remote
 from laila.replication.links import Links
-from laila.system.authorities import credential
-from laila.system.keyring import Role
+from laila.trust.authorities import credential
+from laila.trust.keyring import Role
 from tests.stores.replicated.support import Cluster, artifact, url
 from tests.support.children import in_child
 from tests.support.effort import amount

@@ -30,8 +30,8 @@ from laila.maif import load_maif
 from laila.node.renewal import TableRenewal
 from laila.replication.client import Client
 from laila.stores import rows
-from laila.system.identity import Identity
-from laila.system.keyring import Keyring
+from laila.trust.identity import Identity
+from laila.trust.keyring import Keyring
 from tests.stores.replicated.support import NEW_SECRET, OLD_SECRET, artifact
 from tests.stores.shared.child import Child, at_once
 

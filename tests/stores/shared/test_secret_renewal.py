@@ -16,8 +16,8 @@ from laila.artifacts import TrustSet
 from laila.errors import UntrustedSigner
 from laila.stores.shared.certificate_file import CertificateFile, renew
 from laila.stores.shared.store import SharedArtifactStore
-from laila.system.identity import Identity
-from laila.system.secret import new_secret
+from laila.trust.identity import Identity
+from laila.trust.secret import new_secret
 from tests.support import forked
 
 OLD, NEW = new_secret(), new_secret()

@@ -22,7 +22,7 @@ from laila.stores.shared import SharedArtifactStore, cache, version_reader
 from laila.stores.shared.cache import Cache
 from laila.stores.shared.store_directory import COARSE_SETTLE_TIME, SETTLE_TIME, Fingerprint
 from laila.system.files.durable_files import cache_home, private_directory
-from laila.system.identity import Identity
+from laila.trust.identity import Identity
 from tests.stores.shared.child import Child, run
 
 Open = Callable[..., SharedArtifactStore]

@@ -16,7 +16,7 @@ from laila.artifacts import TrustSet
 from laila.errors import RolledBack
 from laila.maif import create_maif
 from laila.stores.shared import SharedArtifactStore
-from laila.system.identity import Identity
+from laila.trust.identity import Identity
 from tests.stores.shared.child import Child
 from tests.stores.shared.seed import naive_store
 from tests.support.effort import amount

@@ -21,7 +21,7 @@ from laila.locks import connect
 from laila.maif import create_maif
 from laila.pools import FilesystemPool, SqlitePool
 from laila.stores.shared import SharedArtifactStore
-from laila.system.identity import Identity
+from laila.trust.identity import Identity
 base = sys.argv[1]
 people = {uid: Identity.ephemeral() for uid in (1001, 1002)}
 trust = TrustSet(people.values())

@@ -9,7 +9,7 @@ import pytest
 import laila
 from laila.errors import BadConfig, UntrustedSigner
 from laila.stores.shared import SharedArtifactStore
-from laila.system.identity import Identity
+from laila.trust.identity import Identity
 
 CASES = {
     "nobody has a secret": ("", "", "neither its signer nor this program has the secret"),
@@ -46,6 +46,6 @@ def test_a_secret_that_cannot_be_read_is_an_error(
     with pytest.raises(BadConfig, match="missing cannot be read: No such file"):
         SharedArtifactStore(shared)
     # Images name one in any case.
-    monkeypatch.setattr("laila.system.keyring.CONTAINER_SECRET", Path("/run/secrets/laila_secret_of_no_one"))
+    monkeypatch.setattr("laila.trust.keyring.CONTAINER_SECRET", Path("/run/secrets/laila_secret_of_no_one"))
     monkeypatch.setenv("LAILA_SECRET_FILE", "/run/secrets/laila_secret_of_no_one")
     SharedArtifactStore(shared).close()

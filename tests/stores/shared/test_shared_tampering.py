@@ -23,8 +23,8 @@ from laila.errors import (
 )
 from laila.maif import create_maif
 from laila.stores.shared import SharedArtifactStore
-from laila.system.identity import Identity
-from laila.system.secret import new_secret
+from laila.trust.identity import Identity
+from laila.trust.secret import new_secret
 from tests.support.effort import amount
 
 Open = Callable[..., SharedArtifactStore]

@@ -18,7 +18,7 @@ from typing import Any
 import numpy as np
 
 import laila
-from laila.system import buffers
+from laila.system.memory import buffers
 
 from . import data_values, memory
 from .contender import load

@@ -7,10 +7,10 @@ import subprocess
 import sys
 import tempfile
 import time
+from typing import Any
 
 import laila
 from laila.macros.defaults import DefaultPolicy, DefaultTCPIPProtocol
-from laila.peering.verbs.memory_api import MemoryApi
 from laila.pools import FilesystemPool
 
 from .driver import say
@@ -54,7 +54,7 @@ def filled(work: str, count: int) -> Numbers:
         )
 
 
-def timed(work: str, memory: MemoryApi, count: int) -> Numbers:
+def timed(work: str, memory: Any, count: int) -> Numbers:
     """Memorize `count` entries of about 100 bytes, and check that they were stored."""
     values = [{"number": number, "text": "x" * 80} for number in range(count)]
     entries = [laila.constant(value) for value in values]

@@ -27,7 +27,7 @@ from laila.lab.drivers.docker.engine import NO_OWN_NETWORK, connect, error_summa
 from laila.lab.drivers.docker.nodes import ContainerDriver
 from laila.lab.drivers.linux import disks
 from laila.lab.topology import NodeSpec, Topology
-from laila.system.concurrency import wait_until
+from laila.system.runtime.concurrency import wait_until
 
 ADOPTED = "adopted"
 """The driver name of a run with adopted containers."""

@@ -32,8 +32,8 @@ from laila.lab.drivers.docker import containers
 from laila.lab.drivers.docker.engine import NO_OWN_NETWORK
 from laila.lab.drivers.docker.nodes import ContainerDriver
 from laila.lab.drivers.docker.run_engine import LAB_MOUNTS
-from laila.system.concurrency import wait_until
 from laila.system.line_channel import LineChannel
+from laila.system.runtime.concurrency import wait_until
 from laila.system.tables import build
 
 _CLIENT_PIDS = 1024

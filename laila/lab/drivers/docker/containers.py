@@ -27,9 +27,9 @@ from laila.lab.drivers.docker.engine import tar_of
 from laila.lab.drivers.docker.job_container import first_address
 from laila.lab.drivers.linux.cgroups import Usage
 from laila.lab.topology import Topology
-from laila.system.concurrency import wait_until
 from laila.system.host_port import format_address
 from laila.system.line_channel import LineChannel, Output, Program, run_to_end
+from laila.system.runtime.concurrency import wait_until
 
 _HEADER = struct.Struct(">BxxxL")
 _SCRIPT_TIMEOUT = 60.0

@@ -24,9 +24,9 @@ from laila.errors import LabError
 from laila.lab.drivers import run_registry
 from laila.lab.drivers.docker.engine import find_image
 from laila.lab.topology.image_recipe import ImageRecipe
-from laila.system.concurrency import wait_until
 from laila.system.display import terminal
 from laila.system.files.durable_files import try_flock
+from laila.system.runtime.concurrency import wait_until
 
 BASE_VARIABLE = "LAILA_BASE_IMAGE"
 DEFAULT_BASE = "python:3.13-slim"

@@ -31,9 +31,9 @@ from laila.lab.drivers.docker.run_engine import RunEngine
 from laila.lab.drivers.node_cache import NodeCache
 from laila.lab.drivers.run_registry import Run
 from laila.lab.topology import Topology
-from laila.system.concurrency import wait_until
 from laila.system.host_port import format_address
 from laila.system.line_channel import LineChannel, Output, Program, run_to_end
+from laila.system.runtime.concurrency import wait_until
 
 _STATES = {
     "running": NodeState.RUNNING,

@@ -26,7 +26,7 @@ from laila.lab.drivers.docker.images import ImageBuilder
 from laila.lab.drivers.linux import clock_shift, disks
 from laila.lab.remote import supervisor
 from laila.lab.topology.image_recipe import ImageRecipe
-from laila.system.concurrency import in_parallel
+from laila.system.runtime.concurrency import in_parallel
 
 T = TypeVar("T")
 FILES_DIR = "/run/secrets"

@@ -17,8 +17,8 @@ from urllib.parse import urlencode
 from laila.errors import BadConfig, LabError, LailaError
 from laila.lab.topology import KubernetesSpec, Topology
 from laila.lab.topology.image_recipe import TAG
-from laila.system.concurrency import wait_until
 from laila.system.line_channel import STDERR, STDOUT, Program, run_to_end
+from laila.system.runtime.concurrency import wait_until
 
 T = TypeVar("T")
 _REQUEST_TIMEOUT = 30

@@ -17,8 +17,8 @@ from laila.lab.drivers.capabilities import Killing, Pausing, Restarts
 from laila.lab.drivers.kubernetes import pod_status
 from laila.lab.drivers.kubernetes.machines import PROCESS_AGENT, MachineHelpers
 from laila.lab.drivers.kubernetes.pods import NodePods
-from laila.system.concurrency import wait_until
 from laila.system.files.durable_files import replace_durably
+from laila.system.runtime.concurrency import wait_until
 
 START_TIMEOUT = 180.0
 """Seconds that a pod may take to start: it needs a machine, its images and its volumes."""

@@ -39,9 +39,9 @@ from laila.lab.drivers.kubernetes.manifests import NAMESPACE_NAME, Object, neste
 from laila.lab.drivers.kubernetes.namespace import RUN_LABEL
 from laila.lab.drivers.kubernetes.pods import NodePods, workload_of
 from laila.lab.drivers.kubernetes.storage import missing_objects
-from laila.system.concurrency import wait_until
 from laila.system.files.text_files import decode
 from laila.system.line_channel import LineChannel
+from laila.system.runtime.concurrency import wait_until
 
 _PURPOSE = "an application"
 _ALONE = 3.0

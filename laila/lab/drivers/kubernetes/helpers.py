@@ -26,8 +26,8 @@ from laila.lab.drivers.kubernetes.cluster import PodProgram, write_file
 from laila.lab.drivers.kubernetes.manifests import Object
 from laila.lab.drivers.kubernetes.namespace import RUN_LABEL, run_labels
 from laila.lab.drivers.kubernetes.pods import NodePods
-from laila.system.concurrency import in_parallel, wait_until
 from laila.system.line_channel import run_to_end
+from laila.system.runtime.concurrency import in_parallel, wait_until
 
 PERMISSIONS = tuple((verb, "batch", "jobs") for verb in ("create", "list", "patch", "delete"))
 CONTAINER = "helper"

@@ -23,7 +23,7 @@ from laila.lab.drivers.kubernetes.pods import NodePods
 from laila.lab.drivers.remote_program import remote_program
 from laila.lab.remote import program
 from laila.lab.remote.fault_agent.probes import PROBE_PORTS
-from laila.system.concurrency import in_parallel, wait_until
+from laila.system.runtime.concurrency import in_parallel, wait_until
 
 PROCESS_AGENT = ("python3", program.OPTIONS, f"{DIRECTORY}/{program.ARCHIVE}", program.PROCESS_AGENT)
 POLICY_PERMISSIONS = tuple((verb, "networking.k8s.io", "networkpolicies") for verb in ("list", "create"))

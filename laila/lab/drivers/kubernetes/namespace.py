@@ -23,7 +23,7 @@ from laila.lab.drivers.kubernetes.egress_policies.policies import EgressPolicies
 from laila.lab.drivers.kubernetes.manifests import ClusterTools, Object
 from laila.lab.drivers.kubernetes.pods import NodePods
 from laila.lab.drivers.kubernetes.storage import ClusterStorage, missing_objects
-from laila.system.concurrency import wait_until
+from laila.system.runtime.concurrency import wait_until
 
 RUN_LABEL = "laila.lab/run"
 MODE_LABEL = "laila.lab/mode"

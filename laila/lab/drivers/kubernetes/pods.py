@@ -18,8 +18,8 @@ from laila.lab.drivers.base import Driver
 from laila.lab.drivers.kubernetes import pod_status
 from laila.lab.drivers.kubernetes.cluster import Cluster, Permission, library, spec_of
 from laila.lab.drivers.kubernetes.manifests import DEFAULT_CONTAINER
-from laila.system.concurrency import wait_until
 from laila.system.files.durable_files import replace_durably
+from laila.system.runtime.concurrency import wait_until
 
 _WATCH_SECONDS = 60
 _RETRY_DELAY = 0.5

@@ -13,8 +13,8 @@ from laila.lab.drivers.base import ALIVE, Driver
 from laila.lab.drivers.capabilities import MAX_SDK_OUTPUT, SDK_VARIABLE, SdkOutput
 from laila.lab.drivers.kubernetes.cluster import PodProgram
 from laila.lab.drivers.kubernetes.pods import NodePods
-from laila.system.concurrency import in_parallel
 from laila.system.line_channel import run_to_end
+from laila.system.runtime.concurrency import in_parallel
 
 _TIMEOUT = 15.0
 _READ = f"""

@@ -14,7 +14,7 @@ from pathlib import Path
 
 from laila.errors import LabError, LailaError
 from laila.lab.remote.proc import PROC, process_info
-from laila.system.concurrency import wait_until
+from laila.system.runtime.concurrency import wait_until
 
 MEMORY = "memory"
 PIDS = "pids"

@@ -26,8 +26,8 @@ from laila.lab.drivers.linux import volume_mounts
 from laila.lab.drivers.run_registry import Run
 from laila.lab.remote.supervisor import mounted, unmount
 from laila.lab.topology import Topology
-from laila.system.concurrency import wait_until
 from laila.system.files.durable_files import closing
+from laila.system.runtime.concurrency import wait_until
 
 EXT4 = "ext4"
 """The node's state is on a disk."""

@@ -30,8 +30,8 @@ from typing import Any
 
 from laila.lab.remote.exchanges import Exchanges, RequestRules
 from laila.lab.remote.relay import Direction, End, RelayedConnection
-from laila.system.jitter import jitter
 from laila.system.json_lines import LineServer
+from laila.system.runtime.jitter import jitter
 
 CONTROL = "control"
 """The control socket in the proxy's directory."""

@@ -26,8 +26,8 @@ from typing import Any, BinaryIO
 from laila.errors import BadConfig, LabError
 from laila.lab.drivers.capabilities import CONNECTED, REFUSED, RESET, TIMED_OUT, Dial, Links, Pair
 from laila.lab.drivers.process.proxy import CONTROL, HOST
-from laila.system.concurrency import wait_until
 from laila.system.files.durable_files import closing
+from laila.system.runtime.concurrency import wait_until
 
 LOG = "log"
 """The log file in the proxy's directory."""

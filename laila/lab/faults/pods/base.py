@@ -21,8 +21,8 @@ from laila.lab.faults import fault_journal
 from laila.lab.faults.base import Fault, FaultContext, FaultHadNoEffect, Unrecovered, chosen
 from laila.lab.faults.roles import timeout_of
 from laila.lab.faults.schedule import FaultSpec
-from laila.system.concurrency import wait_until
-from laila.system.threads import in_threads
+from laila.system.runtime.concurrency import wait_until
+from laila.system.runtime.threads import in_threads
 
 POLL_INTERVAL = 0.25
 """Seconds between two requests to the API server while a fault waits."""

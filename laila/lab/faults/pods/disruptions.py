@@ -19,7 +19,7 @@ from laila.lab.drivers.capabilities import Pod, Pods, VolumeClaim
 from laila.lab.faults.base import FaultContext, FaultHadNoEffect, Option
 from laila.lab.faults.pods.base import PodFault, wait_for_cluster
 from laila.lab.faults.schedule import FaultSpec
-from laila.system.concurrency import wait_until
+from laila.system.runtime.concurrency import wait_until
 
 _SCHEDULING_TIMEOUT = 10.0
 """Seconds that a drain waits for the scheduler's decision on the new pods."""

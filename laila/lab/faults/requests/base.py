@@ -22,7 +22,7 @@ from laila.lab.faults.base import Fault, FaultContext, FaultHadNoEffect, Miss, O
 from laila.lab.faults.requests.names import mismatch
 from laila.lab.faults.schedule import FaultSpec
 from laila.lab.remote.interference import LONGEST_WAIT, Action
-from laila.system.concurrency import wait_until
+from laila.system.runtime.concurrency import wait_until
 
 HIT_TIMEOUT = 10.0
 """Seconds that a fault without `timeout` waits for its request."""

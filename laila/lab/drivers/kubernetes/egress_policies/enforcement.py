@@ -15,7 +15,7 @@ from laila.lab.drivers.confinement import WAIVER
 from laila.lab.drivers.kubernetes import pod_status
 from laila.lab.drivers.kubernetes.manifests import Object
 from laila.lab.drivers.kubernetes.pods import NodePods
-from laila.system.concurrency import wait_until
+from laila.system.runtime.concurrency import wait_until
 
 _START_TIMEOUT = 180.0
 EFFECT_TIMEOUT = 30.0

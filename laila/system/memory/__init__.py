@@ -1,0 +1,1 @@
+"""Large values: buffers in memory, and the files that take their place."""

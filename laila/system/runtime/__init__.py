@@ -1,0 +1,1 @@
+"""Threads, timers, forks, interrupts and the end of a process."""

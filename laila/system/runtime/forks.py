@@ -1,0 +1,90 @@
+"""Connections after a fork: a child must neither use nor close those of its parent."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import threading
+import weakref
+from typing import Any, Generic, Protocol, TypeVar
+
+from laila.errors import Closed
+from laila.system.runtime.green_threads import threads_are_green
+
+Lock = TypeVar("Lock")
+FORKED = (
+    "this process was forked, and the memory and the links of laila stay with its parent; "
+    "use laila.connect, which survives a fork, or create a laila.Policy() here and call laila.add_peer again"
+)
+
+connected: weakref.WeakSet[Any] = weakref.WeakSet()
+"""Objects with connections or locks. A forked child calls `leave_to_parent()` of each."""
+inherited: list[object] = []
+"""Connections of the parent process: kept, so that the garbage collector does not close them."""
+_locks: weakref.WeakSet[Any] = weakref.WeakSet()
+
+
+def unlocked_in_child(lock: Lock) -> Lock:
+    """Return this `threading` lock, set up to be released in a forked child, where its holder does not exist."""
+    _locks.add(lock)
+    return lock
+
+
+class _Resource(Protocol):
+    def close(self) -> None: ...
+
+
+Resource = TypeVar("Resource", bound=_Resource)
+Resource_co = TypeVar("Resource_co", bound=_Resource, covariant=True)
+
+
+class _Opener(Protocol[Resource_co]):
+    def __call__(self, *, is_forked: bool) -> Resource_co: ...
+
+
+class PerProcess(Generic[Resource]):
+    """A resource that each process opens for itself, when it first calls this object. Thread-safe."""
+
+    def __init__(self, open: _Opener[Resource]) -> None:
+        self._open = open
+        self._lock = unlocked_in_child(threading.RLock())
+        self._creator = os.getpid()
+        self._opened: tuple[int, Resource] | None = None
+        self.closed = False
+
+    def __call__(self) -> Resource:
+        """Return the resource of this process. Raises Closed."""
+        opened = self._opened
+        if opened is not None and opened[0] == os.getpid():
+            return opened[1]
+        with self._lock:
+            if self._opened is None or self._opened[0] != os.getpid():
+                if self.closed:
+                    raise Closed("this connection was closed; connect again")
+                if self._opened is not None:
+                    inherited.append(self._opened)
+                self._opened = os.getpid(), self._open(is_forked=os.getpid() != self._creator)
+            return self._opened[1]
+
+    @property
+    def opened(self) -> Resource | None:
+        """The resource, if this process has opened one."""
+        opened = self._opened
+        return opened[1] if opened is not None and opened[0] == os.getpid() else None
+
+    def close(self) -> None:
+        with self._lock:
+            self.closed = True
+        if (resource := self.opened) is not None:
+            resource.close()
+
+
+def _after_fork() -> None:
+    for lock in () if threads_are_green() else list(_locks):  # greenlets go on in the child
+        lock._at_fork_reinit()  # as `logging` and `concurrent.futures` do with theirs
+    with contextlib.ExitStack() as calls:  # makes every call, even after one of them raised
+        for owner in list(connected):
+            calls.callback(owner.leave_to_parent)
+
+
+os.register_at_fork(after_in_child=_after_fork)

@@ -1,1 +1,0 @@
-"""Addresses of database servers, and sessions with them."""

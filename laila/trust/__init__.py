@@ -1,0 +1,1 @@
+"""Secrets, credentials, identities and certificates. Start reading at `keyring.py`."""
