@@ -1,7 +1,8 @@
 """`Connection`, the one client of an application.
 
 It keeps only what may be copied into another process: an address, a credential and a key. Each process opens its own
-`Session` on first use. The locks, the store and the agents are those of the packages below, on that session's links.
+`Dispatcher` and `Route` on first use. The locks, the store and the agents are those of the packages below, on that
+route's links.
 """
 
 from __future__ import annotations
@@ -19,10 +20,12 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from laila.connection.dispatcher import Dispatcher
 from laila.connection.node_table import NodeTable
 from laila.connection.opening import TableSource, is_store_address, open_pool
-from laila.connection.retrying_table import MAX_OUTAGE, RetryingTable
-from laila.connection.sessions import NodesSession, Session
+from laila.connection.retries import MAX_OUTAGE
+from laila.connection.retrying_table import RetryingTable
+from laila.connection.routes import NodesRoute, Route, ServerRoute
 from laila.coordination.application_table import table_of
 from laila.entries.call_future import CallFuture
 from laila.entries.memory_api import MemoryApi
@@ -157,8 +160,8 @@ class Connection(MemoryApi, TableSource, Closable):
             self._pool = open_pool(address)  # it connects on first use, and again in a forked child
             self._pool.nickname = self._pool.place
             self.address = without_password(address)
-        self._last_nodes: PoolNodes | None = None
-        self._session = PerProcess(self._open_session)
+        self._last_route: NodesRoute | None = None
+        self._dispatcher = PerProcess(self._open_dispatcher)
         self._mutex = unlocked_in_child(threading.RLock())
         self._agents: list[DistributedAgent] = []
         self._lock_services: dict[float | None, LockService] = {}
@@ -221,7 +224,15 @@ class Connection(MemoryApi, TableSource, Closable):
         return agent
 
     def close(self) -> None:
-        """Close the agents and the store, release the locks, and give unfinished writes a few seconds. Idempotent."""
+        """Close the agents and the store, release the locks, and give unfinished writes a few seconds. Idempotent.
+
+        In a signal handler or a finalizer that has interrupted a call, it returns at once. A thread then does the work,
+        and the program waits for that at its exit.
+        """
+        dispatcher = self._dispatcher.opened
+        if dispatcher is not None and dispatcher.must_not_wait():
+            threading.Thread(target=self.close, name="laila-close", daemon=False).start()
+            return
         with self._mutex:
             if self._closed:
                 return
@@ -230,7 +241,7 @@ class Connection(MemoryApi, TableSource, Closable):
         with contextlib.ExitStack() as stack:
             if self._pool is not None:
                 stack.callback(self._pool.close)
-            stack.callback(self._session.close)
+            stack.callback(self._dispatcher.close)
             for part in parts:
                 if part is not None:
                     stack.callback(part.close)
@@ -250,22 +261,26 @@ class Connection(MemoryApi, TableSource, Closable):
         if self._closed:
             raise Closed(f"the connection to {self.address} was closed; connect again")
 
-    def _open_session(self, *, is_forked: bool) -> Session:
+    def _open_dispatcher(self, *, is_forked: bool) -> Dispatcher:
+        route: Route
         if self._nodes_address is None:
-            session = Session(self._pool, self.timeout)
+            assert self._pool is not None
+            route = ServerRoute(self._pool)
         else:
             assert self._keyring is not None
-            known = None if self._last_nodes is None else self._last_nodes.view
-            session = NodesSession(self._nodes_address, self._keyring, self._identity, self.timeout, known)
-            self._last_nodes = session.nodes
-        connected.add(session)
+            route = NodesRoute(
+                self._nodes_address, self._keyring, self._identity, self.timeout, self._last_route
+            )
+            self._last_route = route
+        dispatcher = Dispatcher(route, self.timeout)
+        connected.add(dispatcher)
         at_exit_once(_finish_at_exit)
-        return session
+        return dispatcher
 
     def _nodes(self) -> PoolNodes:
-        session = self._session()
-        assert isinstance(session, NodesSession)
-        return session.nodes
+        route = self._dispatcher().route
+        assert isinstance(route, NodesRoute)
+        return route.nodes
 
     def _open_locks(self, ttl: float | None) -> LockService:
         from laila.locks.lock_server import ServerSettings
@@ -299,13 +314,13 @@ class Connection(MemoryApi, TableSource, Closable):
     def _call(self, future: CallFuture, pool: Any, arguments: Any) -> None:
         if pool is not None or future.persist or self._closed:
             self._refuse(pool)
-        self._session().call(future, arguments)
+        self._dispatcher().submit(future, arguments)
 
     def _call_versioned(self, future: VersionedFuture, pool: Any) -> None:
         if pool is not None or self._closed:
             self._refuse(pool)
         future.resumes = True
-        self._session().call_versioned(future)
+        self._dispatcher().submit(future)
 
     def _refuse(self, pool: object) -> None:
         self._require_open()
@@ -322,8 +337,9 @@ class Connection(MemoryApi, TableSource, Closable):
 
 def _finish_at_exit() -> None:
     for connection in list(_connections.values()):
-        if not connection._closed and (session := connection._session.opened) is not None:
-            session.finish_at_exit()
+        if not connection._closed and (dispatcher := connection._dispatcher.opened) is not None:
+            dispatcher.drain()
+            dispatcher.route.say_goodbye()
     log_unread_failures()
 
 

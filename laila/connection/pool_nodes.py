@@ -60,6 +60,7 @@ from laila.replication.links import Links, StillConnecting
 from laila.replication.remote import RemoteTransport
 from laila.replication.served_names import pools_of, refuse_replica
 from laila.system.clock import SYSTEM
+from laila.system.runtime.mutex import Condition
 from laila.system.runtime.timers import call_later
 from laila.trust.keyring import Secret
 
@@ -256,7 +257,7 @@ class PoolNodes:
         self._creates = False
         self._links = Links(network, secret)
         self._salt = os.urandom(8).hex()  # clients spread over the nodes
-        self._changed = threading.Condition()
+        self._changed = Condition()
         self._closed = False
         self._is_due = False
         self._cancel_timer: Callable[[], None] = lambda: None

@@ -8,11 +8,12 @@ from __future__ import annotations
 
 import math
 import threading
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import TypeVar
 
 from laila.codec import Buffer
+from laila.connection.retries import MAX_OUTAGE, retry_pauses
 from laila.coordination.lock_queue import LockCall, Reply, Submission
 from laila.coordination.table import ListedRow, StoredRow, Table, TableInfo
 from laila.errors import Closed, LailaError, OutcomeUnknown
@@ -22,10 +23,6 @@ from laila.system.runtime import interrupts
 
 T = TypeVar("T")
 
-MAX_OUTAGE = 30.0
-"""Seconds for which calls are repeated. Once an outage has lasted longer, each call is tried only once."""
-_FIRST_PAUSE = 0.01
-_MAX_PAUSE = 1.0
 _PAUSE_AFTER_WAIT = 0.25
 
 
@@ -72,14 +69,6 @@ class Outage:
 
     def end(self) -> None:
         self._last_failure = -math.inf
-
-
-def retry_pauses() -> Iterator[float]:
-    """Yield the seconds to wait before each further attempt."""
-    pause = _FIRST_PAUSE
-    while True:
-        yield pause
-        pause = min(2 * pause, _MAX_PAUSE)
 
 
 class RetryingTable(Table):

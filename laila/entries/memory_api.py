@@ -334,7 +334,7 @@ class MemoryApi(HtmlRepr, ABC):
         function: Callable[[Any], Any],
         *,
         default: Any = NOT_GIVEN,
-        timeout: float | None = 60.0,
+        timeout: float | NotGiven | None = NOT_GIVEN,
         **target: Unpack[Target],
     ) -> Entry:
         """Replace an entry's value with `function(value)`, without losing the write of anyone else. Blocks.
@@ -352,7 +352,8 @@ class MemoryApi(HtmlRepr, ABC):
             function: Takes a copy of the current value, and returns the new one. If it raises, nothing is stored.
             default: The value that `function` gets if there is no entry. The result is then stored as a variable
                 without a history.
-            timeout: The seconds after which no further attempt begins. None means no limit.
+            timeout: The seconds after which no further attempt begins: by default 60, and with None no limit. On a
+                connection, a number also takes the place of the connection's own timeout in an outage.
             **target: `pool` and `policy`, as for `remember`.
 
         Returns:
@@ -375,7 +376,7 @@ class MemoryApi(HtmlRepr, ABC):
         function: Callable[[Any], Any],
         *,
         default: Any = NOT_GIVEN,
-        timeout: float | None = 60.0,
+        timeout: float | NotGiven | None = NOT_GIVEN,
         **target: Unpack[Target],
     ) -> Entry:
         """Update an entry as `update` does, in asyncio or trio. `function` is not async, and runs in this task."""
@@ -500,15 +501,17 @@ class MemoryApi(HtmlRepr, ABC):
         key: str | Entry,
         function: Callable[[Any], Any],
         default: Any,
-        timeout: float | None,
+        timeout: float | NotGiven | None,
         target: Any,
     ) -> Steps[Entry]:
         node, pool = self._target(target)
         if isinstance(key, Entry) and key._members() is not None:
             raise BadValue("a manifest cannot be updated; memorize a new one with if_version=")
         reference = _one_key(key, None, "update")
-        send = partial(node._pinned()._send, pool, None)
-        return updating(send, key if isinstance(key, Entry) else reference, function, default, timeout)
+        node = node._pinned()
+        place = id(node), pool if isinstance(pool, str) else id(pool)
+        send = partial(node._send, pool, None)
+        return updating(send, place, key if isinstance(key, Entry) else reference, function, default, timeout)
 
     def _watching(
         self,

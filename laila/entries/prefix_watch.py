@@ -212,9 +212,9 @@ class PrefixFuture(VersionedFuture):
             self.block(None)
 
     def read(self, envelope: bytes, buffers: tuple[Buffer, ...]) -> Any:
-        return self._accept(PageAnswer.from_wire(unpack(envelope), buffers))
+        return self.accept(PageAnswer.from_wire(unpack(envelope), buffers))
 
-    def _accept(self, answer: Any) -> Any:
+    def accept(self, answer: Any) -> Any:
         return answer.page
 
     def _to_data(self, value: Any) -> Any:

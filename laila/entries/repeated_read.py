@@ -33,7 +33,7 @@ class RepeatedRead(LongPoll):
     def __init__(self, seconds: float, pool: Pool, executor: KeyedExecutor | None) -> None:
         super().__init__(seconds)
         self._pool = pool
-        self._pools = list(_chain_of(pool))
+        self._pools = list(chain_of(pool))
         self._executor = executor
         self._deadline = time.monotonic() + seconds
         self._lock = new_mutex()
@@ -119,7 +119,7 @@ class RepeatedRead(LongPoll):
             self._submit()
 
 
-def _chain_of(pool: Pool | None) -> Iterator[Pool]:
+def chain_of(pool: Pool | None) -> Iterator[Pool]:
     """Yield a pool, and those that it reads through to."""
     while pool is not None:
         yield pool

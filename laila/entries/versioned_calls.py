@@ -14,13 +14,15 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import AsyncIterator, Callable, Generator, Iterator
+from collections.abc import AsyncIterator, Callable, Generator, Hashable, Iterator
 from contextlib import closing
 from enum import Enum
+from functools import partial
 from typing import Any, TypeVar
 
 from laila.codec import Buffer
 from laila.entries.call_future import CallFuture
+from laila.entries.turns import Turn
 from laila.entries.versioned_operations import (
     READ,
     WAITS,
@@ -30,6 +32,7 @@ from laila.entries.versioned_operations import (
 )
 from laila.errors import (
     BadValue,
+    Closed,
     ConditionFailed,
     DeadlineExceeded,
     EntryNotFound,
@@ -46,12 +49,14 @@ from laila.pools.backend import is_transient
 from laila.pools.entries import Entry, removal, variable
 from laila.pools.ids import resolve_global_id, without_scope
 from laila.pools.operations import outcome_unknown
+from laila.system.runtime.exits import is_left_at_exit
 from laila.system.runtime.timers import call_later
 
 # The bounds of the longest pause after a conflict, in seconds.
 _MIN_BACKOFF = 0.001
 _MAX_BACKOFF = 0.5
 
+_UPDATE_TIMEOUT = 60.0
 _OUTAGE_PAUSE = 0.5
 _MAX_TURN_WAIT = 0.5
 """The seconds for which a pool may hold the read of an update while others are updating the entry."""
@@ -75,7 +80,7 @@ NOT_GIVEN = NotGiven.NOT_GIVEN
 class VersionedFuture(CallFuture):
     """The future of a conditional `memorize` or `forget`, or of a `remember` whose entry has its version."""
 
-    _unlisted = "answer_from request resumes"
+    _unlisted = "accept answer_from end_operation request resumes"
     __slots__ = ("_operation", "_outcome", "_version", "request", "resumes")
 
     def __init__(self, request: VersionedRequest, nickname: str | None = None) -> None:
@@ -101,20 +106,27 @@ class VersionedFuture(CallFuture):
         self._operation = operation
         operation.add_done_callback(self._operation_ended)
 
+    def end_operation(self, error: Exception) -> bool:
+        """Fail the operation that was to answer this future, and return whether there is one."""
+        if (operation := self._operation) is not None:
+            operation.end(error)
+        return operation is not None
+
     def _operation_ended(self, operation: Future) -> None:
         self._operation = None
         if (error := operation.exception) is not None:
             self.reject(error)
         else:
-            self.resolve(self._accept(operation.data))
+            self.resolve(self.accept(operation.data))
 
     def answered_in_batch(self, value: Any) -> None:
         self.reject(ProtocolError("the other side sent a batch reply to a request that was not batched"))
 
     def read(self, envelope: bytes, buffers: tuple[Buffer, ...]) -> Any:
-        return self._accept(VersionedAnswer.from_wire(self.request.do, unpack(envelope), buffers))
+        return self.accept(VersionedAnswer.from_wire(self.request.do, unpack(envelope), buffers))
 
-    def _accept(self, answer: Any) -> Any:
+    def accept(self, answer: Any) -> Any:
+        """Note what an answer says of the entry, and return the value for this future."""
         if answer.key != self.request.key and answer.key != resolve_global_id(self.request.key):
             raise ProtocolError("the other side answered with another entry than was requested")
         self.ids = [answer.key]
@@ -192,6 +204,8 @@ def polling(
         finally:  # after Ctrl-C, or when the task was cancelled
             future.abandon()
         error = future.exception
+        if isinstance(error, Closed) and is_left_at_exit():
+            raise SystemExit  # which ends a thread without a traceback
         left = deadline - time.monotonic()
         is_outage = future.resumes and isinstance(error, LailaError) and is_transient(error)
         if left <= 0 or not (is_outage or (outlasts_rollback and isinstance(error, RolledBack))):
@@ -236,20 +250,43 @@ async def watching_async(
 
 def updating(
     send: Send,
+    place: Hashable,
     named: str | Entry,
     function: Callable[[Any], Any],
     default: Any,
-    timeout: float | None,
+    timeout: float | NotGiven | None,
 ) -> Steps[Entry]:
-    """The steps of `update`. Only ConditionFailed leads to another attempt: it proves that nothing was stored."""
-    from laila.system.runtime.jitter import jitter  # `import laila` does not need `random`
-
+    """The steps of `update` in the pool that `place` stands for."""
     if not callable(function):
         raise BadValue(
             "update takes an id or a nickname, and then a function from the old value to the new one"
         )
+    seconds = _UPDATE_TIMEOUT if isinstance(timeout, NotGiven) else timeout
+    deadline = deadline_of(seconds)
+    if timeout is not NOT_GIVEN and deadline < math.inf:
+        send = partial(_send_until, send, deadline)
     key = named.global_id if isinstance(named, Entry) else named
-    deadline = deadline_of(timeout)
+    with Turn((place, key)) as turn:
+        yield from turn.awaiting(deadline)
+        entry = yield from _attempting(send, key, named, function, default, deadline)
+    if entry is None:
+        raise ConditionFailed(
+            f"nothing was stored: other writers kept changing {key} for {seconds:g} s; "
+            "give update a longer timeout=, or spread the updates over several entries"
+        )
+    return entry
+
+
+def _send_until(send: Send, deadline: float, request: VersionedRequest) -> VersionedFuture:
+    return send(request._replace(timeout=deadline - time.monotonic()))
+
+
+def _attempting(
+    send: Send, key: str, named: str | Entry, function: Callable[[Any], Any], default: Any, deadline: float
+) -> Steps[Entry | None]:
+    """Only ConditionFailed leads to another attempt: it proves that nothing was stored. None follows the last one."""
+    from laila.system.runtime.jitter import jitter  # `import laila` does not need `random`
+
     backoff = _MIN_BACKOFF
     while True:
         started = time.monotonic()
@@ -269,10 +306,7 @@ def updating(
             return entry._at_version(write._version)
         now = time.monotonic()
         if now >= deadline:
-            raise ConditionFailed(
-                f"nothing was stored: other writers kept changing {key} for {timeout:g} s; "
-                "give update a longer timeout=, or spread the updates over several entries"
-            )
+            return None
         backoff = min(2 * max(backoff, now - started), _MAX_BACKOFF)
         # Not the global generator: workers often seed it alike, and their results must not depend on conflicts.
         yield _pause(min(jitter.uniform(0, backoff), deadline - now))

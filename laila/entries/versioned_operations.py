@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from laila.codec import Buffer, Encoded
 from laila.entries.pool_operations import may_block
-from laila.entries.repeated_read import Reading, RepeatedRead
+from laila.entries.repeated_read import Reading, RepeatedRead, chain_of
 from laila.errors import (
     BadValue,
     Closed,
@@ -87,6 +87,8 @@ class VersionedRequest(NamedTuple):
     missing_ok: bool = False
     cursor: bytes = b""
     values: bool = True
+    timeout: float | None = None
+    """The seconds that a connection gives this call, in place of its own timeout. It is not sent."""
 
     @classmethod
     def write(
@@ -257,7 +259,7 @@ class VersionedOperation(RepeatedRead):
         self.writing: Callable[[Callable[[], VersionedAnswer]], VersionedAnswer] = operator.call
         self.at_risk: Sequence[Entry] = ()
         """The entries of a write of this process that must be compared with those that they replace."""
-        self._keys = list(dict.fromkeys((request.key, resolve_global_id(request.key))))
+        self._keys = _keys_of(request)
         self._follows = request.do == NEXT and pool.transactional and pool.upstream is None
         self._after = request.version
         if request.do in WAITS:  # before the first read, so that no write falls between the two
@@ -271,13 +273,11 @@ class VersionedOperation(RepeatedRead):
     def _run(self) -> None:
         try:
             if self.at_risk:
-                self.reading(partial(self._pool.require_known_fields, self.at_risk))
+                self._pool.require_known_fields(self.at_risk)
             if self._request.writes:
                 self.end(self.writing(partial(_write, self._pool, self._nickname, self._request)))
             elif self._request.do == READ:
-                current = self._read()
-                require_found([self._request.key], [current], self._nickname)
-                self.end(current)
+                self.end(perform_versioned(self._request, self._pool, self._nickname, self.reading))
             elif not self.done:
                 self._check()
         except Exception as error:  # the waiting caller gets the error
@@ -296,29 +296,46 @@ class VersionedOperation(RepeatedRead):
                 if change.record or change.removed
                 else None
             )
-        for key in self._keys:
-            for pool in self._pools:
-                read = partial(pool.changes.read_unless, self._reader(pool), key, self._request.version)
-                current, reservation = self.reading(read)
-                if current is not None:
-                    record, version = current
-                    return (
-                        None
-                        if record is None
-                        else VersionedAnswer(key, version, record, reservation=reservation)
-                    )
-        return None
-
-    def _reader(self, pool: Pool) -> Callable[[str], tuple[Encoded, str] | None]:
-        if self._request.is_for_update and isinstance(pool.backend, Transactional):
-            return partial(pool.backend.read_for_update, seconds=self._request.seconds)
-        return pool.get_versioned
+        return _current(self._request, self._keys, self._pools, self.reading)
 
     def _unchanged(self) -> VersionedAnswer:
         return VersionedAnswer(self._request.key, self._after if self._follows else None)
 
     def _next_pause(self) -> float:
         return min(pool.backend.recheck_interval for pool in self._pools)
+
+
+def perform_versioned(
+    request: VersionedRequest, pool: Pool, nickname: str, reading: Reading = lambda read: (read(), None)
+) -> VersionedAnswer:
+    """Answer a request that is not a wait, in this thread. Raises EntryNotFound and ConditionFailed."""
+    if request.writes:
+        return _write(pool, nickname, request)
+    current = _current(request, _keys_of(request), list(chain_of(pool)), reading)
+    require_found([request.key], [current], nickname)
+    assert current is not None
+    return current
+
+
+def _keys_of(request: VersionedRequest) -> list[str]:
+    return list(dict.fromkeys((request.key, resolve_global_id(request.key))))
+
+
+def _current(
+    request: VersionedRequest, keys: Sequence[str], pools: Sequence[Pool], reading: Reading
+) -> VersionedAnswer | None:
+    for key in keys:
+        for pool in pools:
+            reader: Callable[[str], tuple[Encoded, str] | None] = pool.get_versioned
+            if request.is_for_update and isinstance(pool.backend, Transactional):
+                reader = partial(pool.backend.read_for_update, seconds=request.seconds)
+            current, reservation = reading(partial(pool.changes.read_unless, reader, key, request.version))
+            if current is not None:
+                record, version = current
+                return (
+                    None if record is None else VersionedAnswer(key, version, record, reservation=reservation)
+                )
+    return None
 
 
 def _write(pool: Pool, nickname: str, request: VersionedRequest) -> VersionedAnswer:

@@ -23,9 +23,9 @@ from laila.system.display import progress
 from laila.system.display.formatting import plain
 from laila.system.display.progress import Transfer
 from laila.system.display.prompt import Facts
-from laila.system.runtime.forks import unlocked_in_child
-from laila.system.runtime.interrupts import note_interrupt
-from laila.system.runtime.mutex import new_mutex
+from laila.system.runtime.interrupts import is_from_signal_handler, note_interrupt
+
+_LONGEST_SLEEP = 2.0
 
 
 class Poller(Protocol):
@@ -67,8 +67,8 @@ class Future(Waitable):
         "_callbacks",
         "_data",
         "_error",
-        "_event",
         "_observed",
+        "_sleepers",
         "_value",
         "_what",
         "count",
@@ -91,7 +91,7 @@ class Future(Waitable):
         self._error: BaseException | None = None
         self._observed = False
         """Whether the caller has seen the outcome."""
-        self._event: threading.Event | None = None
+        self._sleepers: list[threading.Lock] | None = None
         self._callbacks: list[Callable[[Future], object]] | None = None
 
     @property
@@ -188,14 +188,20 @@ class Future(Waitable):
 
     def block(self, deadline: float | None) -> None:
         """Wait until another thread completes this future, or until the monotonic deadline."""
-        with _event_lock:
-            if self._event is None:
-                self._event = threading.Event()
-        if not self.done:
-            # Never without a timeout: Ctrl-C may not end such a wait; see `interrupt_ends_waits`.
-            self._event.wait(
-                threading.TIMEOUT_MAX if deadline is None else max(0.0, deadline - time.monotonic())
-            )
+        # No `Event`: an exception from a signal handler can leave its lock taken, and then whoever sets it would hang.
+        sleeper = threading.Lock()
+        sleeper.acquire()
+        if self._sleepers is None:
+            self._sleepers = []
+        self._sleepers.append(sleeper)
+        while not self.done:
+            # Never without a timeout: Ctrl-C may not end such a wait, or may have come in the middle of `resolve`.
+            seconds = _LONGEST_SLEEP if deadline is None else min(_LONGEST_SLEEP, deadline - time.monotonic())
+            if seconds <= 0:
+                with contextlib.suppress(ValueError):
+                    self._sleepers.remove(sleeper)
+                return
+            sleeper.acquire(timeout=seconds)
 
     def add_done_callback(self, callback: Callable[[Future], object]) -> None:
         """Call `callback(future)` when the call finishes, or immediately if it already has.
@@ -252,8 +258,11 @@ class Future(Waitable):
         self._value = value
         self.done = True
         self.driver = None
-        if self._event is not None:
-            self._event.set()
+        while self._sleepers:
+            try:
+                self._sleepers.pop().release()
+            except IndexError:  # the last one has just timed out
+                break
         if self._callbacks is not None and callbacks:
             self._run_callbacks()
 
@@ -276,6 +285,9 @@ class Future(Waitable):
             try:
                 callback(self)
             except Exception as error:  # this thread still has other answers to deliver
+                if is_from_signal_handler(error):
+                    self._run_callbacks()
+                    raise
                 sys.excepthook(type(error), error, error.__traceback__)
 
     def _to_data(self, value: Any) -> Any:
@@ -405,8 +417,6 @@ class FutureGroup(Sequence[Future], Waitable):
 # ---- guarantee ----
 
 
-_event_lock = unlocked_in_child(new_mutex())
-"""Held while an event is created, so that two threads that wait for one future share one event."""
 _collector: ContextVar[tuple[list[Future], Any] | None] = ContextVar("laila_guarantee", default=None)
 """The futures of the innermost guarantee block, and the value for the block around it."""
 

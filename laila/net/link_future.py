@@ -83,7 +83,7 @@ class LinkFuture(Future):
         """Complete the future with a peer's reply."""
 
     def failed(self, error: LailaError) -> None:
-        retry = getattr(self.driver, "retry", None)  # see failover.py
+        retry = getattr(self.driver, "retry", None)  # see connection/calls.py
         if retry is None or not retry(self, error):
             self.reject(error)
 

@@ -9,6 +9,8 @@ from collections.abc import Callable
 from queue import SimpleQueue
 from typing import Any, TypeVar
 
+from laila.system.runtime.mutex import Condition
+
 T = TypeVar("T")
 
 NEGLIGIBLE = 0.02
@@ -54,7 +56,7 @@ class Clock:
 
     def condition(self, lock: threading.Lock | threading.RLock | None = None) -> threading.Condition:
         """A new condition, whose `wait` and `wait_for` time out by this clock."""
-        return threading.Condition(lock)
+        return Condition(lock)
 
     def queue(self) -> SimpleQueue[Any]:
         """A new queue, whose `get` times out by this clock."""

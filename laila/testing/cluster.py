@@ -6,7 +6,7 @@ from contextlib import closing
 from functools import cached_property
 
 from laila.client import Connection
-from laila.connection.retrying_table import MAX_OUTAGE
+from laila.connection.retries import MAX_OUTAGE
 from laila.errors import BadConfig, LabError
 from laila.lab.drivers.base import ALIVE, NodeState
 from laila.lab.drivers.client_connection import RemoteClient

@@ -4,18 +4,17 @@ from __future__ import annotations
 
 import gc
 import threading
-import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 
 import laila
 from laila import Connection, Limits, Policy, constant
 from laila.errors import Closed, DeadlineExceeded, PeerLost, StorageError
+from laila.net.network import Network
 from laila.pools import SqlitePool
 from tests.peering.support import SECRET
 from tests.support.ports import free_port
@@ -49,8 +48,8 @@ def connection(address: str) -> Iterator[Connection]:
         yield opened
 
 
-def client_of(connection: Connection) -> Policy:
-    return connection._session()._policy
+def client_of(connection: Connection) -> Network:
+    return connection._dispatcher().route.network
 
 
 def test_calls_wait_for_the_first_node_and_reach_it_in_order(
@@ -76,7 +75,7 @@ def test_a_call_waits_only_until_the_timeout(address: str) -> None:
 def test_closing_fails_the_held_calls(connection: Connection) -> None:
     read = connection.remember(nickname="anything")
     connection.close()
-    with pytest.raises(Closed, match="before a node took the call"):
+    with pytest.raises(Closed, match="the connection was closed before its answer; it has not run"):
         read.wait()
     with pytest.raises(Closed, match="connect again"):
         connection.remember(nickname="anything").wait()
@@ -108,60 +107,42 @@ def test_a_write_that_may_have_run_is_not_repeated(
 def test_a_call_that_crosses_the_goodbye_is_answered(
     connection: Connection, start_node: StartNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("laila.peering.communication.GOODBYE_TIMEOUT", 60.0)
+    monkeypatch.setattr("laila.net.network.GOODBYE_TIMEOUT", 60.0)
     node = start_node()
     connection.memorize(constant(0)).wait()
     client = client_of(connection)
-    link = node.peers[client.global_id].link
+    link = node.peers[client.identity.node_id].link
     blocked = threading.Event()  # the client does not read the goodbye
     release = threading.Event()
-    client.communication.reactor.call_soon(lambda: (blocked.set(), release.wait(60)))
+    client.reactor.call_soon(lambda: (blocked.set(), release.wait(60)))
     blocked.wait(60)
     stopping = threading.Thread(target=node.close, args=(60,))
     stopping.start()
     wait_until(lambda: link.retired_as, "the goodbye")
     stopping.join(0.2)
+    (own_link,) = (peer.link for peer in client.peers.values())
+    sent = own_link.requests_out
     write = connection.memorize(constant(1))
+    wait_until(lambda: own_link.requests_out > sent, "the write to be sent")
     release.set()
     stopping.join()
     assert write.exception is None
 
 
-def test_a_writer_that_waits_for_the_link_does_not_block_the_held_calls(
+def test_calls_beyond_the_capacity_of_a_link_wait_without_blocking_their_caller(
     connection: Connection, start_node: StartNode
 ) -> None:
     node = start_node(max_requests=2)
     connection.memorize(constant(0)).wait()
     link = client_of(connection).peers[node.global_id].link
-    blocked = threading.Event()
-    release = threading.Event()
     node.executor().drain(0)
-    node.communication.reactor.call_soon(lambda: (blocked.set(), release.wait(60)))
-    blocked.wait(60)
-    with ThreadPoolExecutor(1) as thread:
-        writes = thread.submit(lambda: [connection.memorize(constant(0, nickname=name)) for name in "abc"])
-        wait_until(lambda: link._driver, "the third write waits for the first")
-        release.set()
-        node.close(60)
-        start_node()
-        assert [write.exception for write in writes.result()] == [None] * 3
+    with node.communication.paused():
+        writes = [connection.memorize(constant(0, nickname=name)) for name in "abc"]
+        wait_until(lambda: len(link.pending) == 2, "the link to be full")
+    node.close(60)
+    start_node()
+    assert [write.exception for write in writes] == [None] * 3
     assert connection.remember(nickname="c").data == 0
-
-
-def test_a_wait_gets_the_whole_timeout_in_each_failover(
-    connection: Connection, start_node: StartNode, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    clock = SimpleNamespace(monotonic=time.monotonic, sleep=time.sleep)
-    monkeypatch.setattr("laila.connection.failover.time", clock)
-    failover = connection._session()._failover
-    with ThreadPoolExecutor(1) as thread:
-        waiting = thread.submit(connection.wait_for, "awaited", timeout=60)
-        wait_until(lambda: failover._held, "the wait is held")
-        with start_node():
-            wait_until(lambda: failover._sent, "the wait is sent")
-            clock.monotonic = lambda: time.monotonic() + 3600
-        start_node().memorize(constant(1, nickname="awaited"), pool="cluster").wait()
-        assert waiting.result().data == 1
 
 
 def test_a_watch_outlasts_an_outage_that_is_longer_than_the_timeout(

@@ -12,7 +12,7 @@ import pytest
 
 import laila
 from laila.connection.opening import open_pool, open_table
-from laila.connection.retrying_table import MAX_OUTAGE
+from laila.connection.retries import MAX_OUTAGE
 from laila.entries.table_operations import TABLE_SERVICE
 from laila.errors import AccessDenied, BadConfig, BadValue, Busy, StorageError, UnknownPool, Unreachable
 from laila.locks import LockService, table_lock

@@ -120,7 +120,7 @@ def test_a_node_that_is_cut_off_is_not_ready_and_its_client_moves_on(
     alone = cluster[0]
     with closing(Balancer(cluster)) as balancer, connect(nodes, balancer.address) as peer:
         alone.kill()
-        alone.start(*IMPATIENT, "--allow-nodes", peer._session()._policy.global_id)
+        alone.start(*IMPATIENT, "--allow-nodes", peer._dispatcher().route.network.identity.node_id)
         wait_for_reason(alone, "it reaches no majority of the 3 members")
         assert peer.remember(peer.memorize(constant(1)).wait()).data == 1
 

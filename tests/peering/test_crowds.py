@@ -67,7 +67,7 @@ def test_the_limit_of_links_follows_the_memory(monkeypatch: pytest.MonkeyPatch, 
 
 
 def test_a_full_node_tells_clients_why_and_still_admits_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("laila.peering.communication.NODE_RESERVE", 1)
+    monkeypatch.setattr("laila.net.network.NODE_RESERVE", 1)
     with node("hub", limits=replace(FAST, max_links=2)) as (hub, port), ExitStack() as stack:
         first, second, late = (stack.enter_context(Policy(limits=FAST)) for _ in range(3))
         member, surplus = (stack.enter_context(node())[0] for _ in range(2))
@@ -103,7 +103,7 @@ def test_calls_do_not_hurry_a_dialer_that_was_turned_away() -> None:
 
 
 def test_lost_clients_do_not_pile_up(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("laila.peering.communication.NODE_RESERVE", 0)
+    monkeypatch.setattr("laila.net.network.NODE_RESERVE", 0)
     with node(limits=replace(FAST, max_links=2, linger=3600)) as (hub, port):
         ids = []
         for _ in range(5):

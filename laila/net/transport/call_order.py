@@ -36,7 +36,7 @@ class CallOrder:
         self._lock = new_mutex()
         self.waiting = 0
         """Number of calls that are not sent yet."""
-        self._order: KeyOrder[_OrderedCall] = KeyOrder()
+        self._order: KeyOrder[OrderedCall] = KeyOrder()
         self.last = self._order.last
         """The last call on each key that later ones must wait for. Empty when no call has to wait."""
 
@@ -53,7 +53,7 @@ class CallOrder:
         If `large` is true, later calls on these keys wait for the answer. Errors from `send` are raised, or passed
         to `answer` if the call was deferred.
         """
-        call = _OrderedCall(ids, self, answer, send, large)
+        call = OrderedCall(ids, self, answer, send, large)
         with self._lock:
             waits = self._order.enter(call)
             self.waiting += waits
@@ -67,11 +67,11 @@ class CallOrder:
         if not large:
             self.release(call)
 
-    def release(self, call: _OrderedCall) -> None:
+    def release(self, call: OrderedCall) -> None:
         """Send the calls that were waiting only for this one, and their successors up to the next large bodies."""
         self._send(deque(self._leave(call)))
 
-    def _send(self, ready: deque[_OrderedCall]) -> None:
+    def _send(self, ready: deque[OrderedCall]) -> None:
         while ready:
             call = ready.popleft()
             try:
@@ -87,7 +87,7 @@ class CallOrder:
                     continue
             ready.extend(self._leave(call))
 
-    def _leave(self, call: _OrderedCall) -> list[_OrderedCall]:
+    def _leave(self, call: OrderedCall) -> list[OrderedCall]:
         with self._lock:
             ready = self._order.leave(call)
             self.waiting -= len(ready)
@@ -99,7 +99,7 @@ class CallOrder:
 
 
 @dataclass(slots=True, eq=False)
-class _OrderedCall(Ordered):
+class OrderedCall(Ordered):
     """A call in the ordering. It receives the answer to a call with a large body, and then releases its successors."""
 
     order: CallOrder

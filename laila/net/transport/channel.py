@@ -81,6 +81,7 @@ class Channel(ABC):
 
     # Slots, because Python 3.11 looks up attributes and methods more slowly in an object with over 30 attributes.
     __slots__ = (
+        "_awaited",
         "_blocked",
         "_borrower",
         "_claimed",
@@ -147,6 +148,8 @@ class Channel(ABC):
         self._driven = False
         """Whether a thread waited here since the last patrol."""
         self._in_read = False
+        self._awaited: object = None
+        """The future for which a caller is reading."""
         self._spinner = Spinner(spin)
         self._poller = select.poll()
         self._poller.register(self._fd, select.POLLIN)
@@ -228,6 +231,7 @@ class Channel(ABC):
             if leading:
                 # Without the lock: if a patrol ends the claim just now, both threads watch, which only costs time.
                 self._driver = thread
+                self._awaited = future
                 self._driven = True
                 if self._blocked or not self._claimed:
                     with self.lock:
@@ -247,6 +251,7 @@ class Channel(ABC):
             try:
                 if leading:
                     self._driver = None
+                    self._awaited = None
                     self._driven = True
                     bodies = session.receiving or session.waiting or session.sending  # without a call
                     if self._shared or self.requests_in or self._blocked or bodies:

@@ -55,7 +55,7 @@ from laila.errors import (
 from laila.net.futures import Future
 from laila.net.limits import Limits
 from laila.net.transport.backlogs import Backlogs
-from laila.net.transport.call_order import CallOrder, PendingCall
+from laila.net.transport.call_order import CallOrder, OrderedCall, PendingCall
 from laila.net.transport.channel import Channel
 from laila.net.transport.dispatch_order import DispatchOrder
 from laila.net.transport.memory_budget import MemoryBudget, MemoryClaim
@@ -297,6 +297,11 @@ class Multiplexer(Channel):
         return self.requests_in + self.requests_out - len(self.pending)
 
     @property
+    def has_capacity(self) -> bool:
+        """Whether `submit` would not have to wait."""
+        return self.peer is not None and len(self.pending) + self._order.waiting < self.peer.max_requests
+
+    @property
     def parked(self) -> bool:
         """Whether calls wait for an earlier one on the same entry, and are not sent yet."""
         return bool(self._order.last)
@@ -420,9 +425,21 @@ class Multiplexer(Channel):
 
     def cancel(self, future: Future | PendingCall) -> None:
         """Cancel a call that was sent, so that the other side stops working and sending. It may have run anyway."""
-        for request_id, (call, _) in list(self.pending.items()):
-            if unwrapped(call) is future:  # `CallOrder` wraps a large call
-                self._give_up(request_id, "its caller no longer waits")
+        for request_id in self._requests_of(future):
+            self._give_up(request_id, "its caller no longer waits")
+
+    def take_back(self, future: Future) -> bool:
+        """Cancel a call without completing its future. Return False if this link has done that, or is about to."""
+        for request_id in self._requests_of(future):
+            call = self.withdraw(request_id)
+            if isinstance(call, OrderedCall):
+                self._order.release(call)
+            return call is not None
+        return False
+
+    def _requests_of(self, future: Future | PendingCall) -> list[int]:
+        # `CallOrder` wraps a large call.
+        return [number for number, (call, _) in list(self.pending.items()) if unwrapped(call) is future]
 
     def end_long_polls(self) -> None:
         """Fail the calls that only wait for a write, so that they do not delay a shutdown."""
@@ -534,19 +551,10 @@ class Multiplexer(Channel):
             entry = self.pending.pop(event[0], None)
             if entry is None:
                 pass  # its time was up
-            elif kind is tuple:
-                answered_in_batch = getattr(entry[0], "answered_in_batch", None)
-                if answered_in_batch is not None:
-                    answered_in_batch(event[1])
-                else:
-                    entry[0].failed(
-                        ProtocolError("the other side sent a batch reply to a request that was not batched")
-                    )
-            elif kind is wire.Reply:
-                entry[0].answered(event.envelope, event.buffers)
+            elif getattr(entry[0], "_callbacks", None) and self._may_be_interrupted_in(entry[0]):
+                self.call_soon(partial(self._complete, entry[0], event))
             else:
-                self.errors += 1
-                entry[0].failed(unpack_error(event.envelope))
+                self._complete(entry[0], event)
             self._answering = None
         elif kind is wire.Request:
             self.requests_in += 1
@@ -579,6 +587,22 @@ class Multiplexer(Channel):
                 self._on_cancelled(event.request_id, withdrawn)
         else:
             self.on_control(event)
+
+    def _may_be_interrupted_in(self, call: PendingCall) -> bool:
+        """Whether the main thread has read the answer to another call. A signal would end its callbacks halfway."""
+        return self._driver == threading.main_thread().ident and call is not self._awaited
+
+    def _complete(self, call: PendingCall, event: Any) -> None:
+        kind = type(event)
+        if kind is wire.Reply:
+            call.answered(event.envelope, event.buffers)
+        elif kind is wire.Failure:
+            self.errors += 1
+            call.failed(unpack_error(event.envelope))
+        elif (answered_in_batch := getattr(call, "answered_in_batch", None)) is not None:
+            answered_in_batch(event[1])
+        else:
+            call.failed(ProtocolError("the other side sent a batch reply to a request that was not batched"))
 
     def _on_cancelled(self, request_id: int, withdrawn: bool) -> None:
         if activity := self.activities.get(request_id):

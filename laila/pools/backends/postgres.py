@@ -69,6 +69,7 @@ from laila.servers.store_argument import StoreArgument
 from laila.system.clock import SYSTEM
 from laila.system.memory import buffers
 from laila.system.runtime import forks
+from laila.system.runtime.activity import report_progress
 from laila.system.runtime.concurrency import wait_until
 from laila.system.runtime.subscriptions import ANY_KEY, FEED_TURN, Feed, Notifications
 
@@ -361,6 +362,7 @@ class PostgresBackend(ServerBackend, BatchRemoving, Searchable, Tagged, TagListi
         number = 1
         while at < size:
             rows = session.read(sql.NEXT_CHUNK, pool, id_, number, cached=True)
+            report_progress(SYSTEM.now())
             if not rows or at + len(rows[0][0]) > size:
                 raise damaged
             whole[at : at + len(rows[0][0])] = rows[0][0]
@@ -577,7 +579,9 @@ class PostgresBackend(ServerBackend, BatchRemoving, Searchable, Tagged, TagListi
         """Run `operation` with a connection of its own, and return its result. Raises StorageError."""
         self._require_own_store()
         try:
-            return self._sessions.use(operation)
+            result = self._sessions.use(operation)
+            report_progress(SYSTEM.now())
+            return result
         except UnsuitableServerError as error:
             failure = self._error(doing, error, error.reason, error.advice)
         except Failed as failed:
@@ -698,6 +702,7 @@ class _Upload:
         """Run a statement, and return whether it has changed a row."""
         began = SYSTEM.now()
         changed = self._session.execute(statement, *values, cached=True).changed
+        report_progress(SYSTEM.now())
         sent = sum(len(value) for value in values if isinstance(value, memoryview))
         rate = sent / max(SYSTEM.now() - began, 1e-6)
         self.chunk = min(CHUNK, max(_MIN_CHUNK, int(rate * self._timeout / 20)))

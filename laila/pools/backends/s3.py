@@ -75,8 +75,10 @@ from laila.pools.record_format import (
 from laila.pools.store_binding import ID_KEY
 from laila.servers.server_address import ServerAddress, client_library, with_options
 from laila.servers.store_argument import StoreArgument
+from laila.system.clock import SYSTEM
 from laila.system.memory import buffers
 from laila.system.runtime import forks
+from laila.system.runtime.activity import report_progress
 from laila.system.runtime.concurrency import in_parallel
 
 PART = 64 << 20
@@ -497,6 +499,7 @@ class S3Backend(ServerBackend, BatchRemoving, DatedListing, Searchable, Tagged, 
                     try:
                         while at < len(whole) and (count := body.readinto(whole[at : at + (1 << 20)])):
                             at += count
+                            report_progress(SYSTEM.now())
                     except (BotoCoreError, HTTPClientError, OSError):
                         if not again:
                             raise
@@ -837,7 +840,9 @@ class S3Backend(ServerBackend, BatchRemoving, DatedListing, Searchable, Tagged, 
         self._require_own_store()
         try:
             yield
+            report_progress(SYSTEM.now())
         except ClientError as error:
+            report_progress(SYSTEM.now())
             code = str(error.response.get("Error", {}).get("Code", ""))
             if code in _ABSENT and (absent_is_none or "IfMatch" in condition):
                 return

@@ -29,3 +29,8 @@ def at_exit_once(call: Callable[[], object]) -> None:
     if (os.getpid(), call) not in _exit_calls:
         _exit_calls.add((os.getpid(), call))
         at_exit(call)
+
+
+def is_left_at_exit() -> bool:
+    """Whether this is a daemon thread of a program that has ended."""
+    return threading.current_thread().daemon and not threading.main_thread().is_alive()

@@ -8,9 +8,11 @@ waits for only while the server keeps answering. If the program lives on, as a n
 from __future__ import annotations
 
 import math
+import signal
 import sys
 import threading
 import time
+import traceback
 from collections.abc import Callable, Iterator
 from contextvars import copy_context
 
@@ -65,6 +67,15 @@ def _errors_in_handling() -> Iterator[object]:
     while error is not None:
         yield error
         error = error.__context__
+
+
+def is_from_signal_handler(error: BaseException) -> bool:
+    """Return whether a signal handler has raised this, as for the time limit of a job. It is meant for the program."""
+    if threading.current_thread() is not threading.main_thread():
+        return False
+    handlers = (signal.getsignal(number) for number in signal.valid_signals())
+    functions = {getattr(getattr(handler, "func", handler), "__code__", None) for handler in handlers}
+    return any(frame.f_code in functions for frame, _ in traceback.walk_tb(error.__traceback__))
 
 
 def note_interrupt() -> None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import _thread
 import contextlib
+import operator
 import os
 import signal
 import struct
@@ -41,6 +42,13 @@ def new_mutex() -> contextlib.AbstractContextManager[object]:
     """Create a lock for `with` statements. A thread must not take it twice."""
     # `threading.Lock` is looked up each time, because gevent may replace it after laila was imported.
     return _Guarded() if sys.version_info[:2] == (3, 14) and not threads_are_green() else threading.Lock()
+
+
+class Condition(threading.Condition):
+    """A condition whose `with` runs no Python code, in which a signal could come between locking and the block."""
+
+    __enter__ = property(operator.attrgetter("_lock.__enter__"))
+    __exit__ = property(operator.attrgetter("_lock.__exit__"))
 
 
 def interrupt_ends_waits() -> bool:

@@ -1,0 +1,80 @@
+"""One attempt at a call: on a pool, or over a link. Nothing here repeats, orders or times anything."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from typing import Any
+
+from laila.connection.calls import Call
+from laila.entries.keyed_executor import MAX_GROUPED_BYTES, KeyedExecutor
+from laila.entries.pool_operations import perform
+from laila.entries.requests import request_of, versioned_request_of
+from laila.entries.versioned_calls import VersionedFuture
+from laila.entries.versioned_operations import PREFIX, VersionedOperation, perform_versioned
+from laila.net.transport.link import Link
+from laila.net.wire.messages import MEMORIZE, REMEMBER, pack_call
+from laila.pools.base import Pool
+from laila.system.memory.buffers import writable
+
+_LINK_MARGIN = 1.0
+"""Seconds by which the link's own timeout follows the call's, so that the dispatcher decides."""
+
+
+def run_on(pool: Pool, name: str, call: Call) -> Any:
+    """Return the value for the future of a call that is not a wait. Raises the errors of the pool."""
+    future = call.future
+    if future.at_risk:
+        pool.require_known_fields(future.at_risk)
+    if isinstance(future, VersionedFuture):
+        return future.accept(perform_versioned(future.request, pool, name))
+    value = perform(future.op, pool, name, call.arguments)
+    return writable(value, shared=False) if future.op is REMEMBER else value
+
+
+def may_join_group(call: Call) -> bool:
+    """Whether a call stores one small entry, and so can share a commit with others."""
+    future = call.future
+    if future.op is not MEMORIZE or call.arguments is None or future.at_risk or call.must_run_alone:
+        return False
+    return len(future.ids) == 1 and call.arguments[1][0].nbytes <= MAX_GROUPED_BYTES
+
+
+def store_together(pool: Pool, calls: list[Call]) -> set[str]:
+    """Return the ids of the calls that one commit has stored. Each of the others must be run alone."""
+    return pool._put_group([(call.future.ids[0], call.arguments[1][0]) for call in calls])
+
+
+def start_waiting(
+    pool: Pool, name: str, call: Call, executor: KeyedExecutor, watched: Callable[..., Any]
+) -> None:
+    """Start a long poll on a pool. It completes the future, and runs each of its reads through `watched`."""
+    future = call.future
+    assert isinstance(future, VersionedFuture)
+
+    def reading(read: Callable[[], Any]) -> tuple[Any, None]:
+        return watched(call, read), None
+
+    if future.request.do == PREFIX:
+        from laila.entries.prefix_watch import prefix_operation  # most programs do not need it
+
+        watch = prefix_operation(future.request, pool, executor, reading)
+        future.answer_from(watch)
+        watch.start()
+    else:
+        wait = VersionedOperation(future.request, pool, name, lambda: executor, reading)
+        future.answer_from(wait)
+        wait.start("")
+
+
+def send_over(link: Link, name: str, call: Call, *, is_awaited: bool = False) -> None:
+    """Pass a call to a link, which completes its future. With `is_awaited`, the caller must drive the link next."""
+    future = call.future
+    if call.replaced is not None:
+        call.replaced.require_known_fields()
+    if isinstance(future, VersionedFuture):
+        op, pool, arguments, buffers, _ = versioned_request_of(future, name)
+    else:
+        op, pool, arguments, buffers, _ = request_of(future, name, call.arguments)
+    timeout = call.deadline.ends - time.monotonic() + _LINK_MARGIN
+    link.submit(pack_call(op, pool, arguments), buffers, future, timeout, send=not is_awaited)

@@ -1,0 +1,193 @@
+"""One call of a connection, and its place among the others."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Iterable, Iterator
+from enum import Enum, auto
+from typing import TYPE_CHECKING, Any, Protocol
+
+from laila.entries.call_future import CallFuture
+from laila.entries.versioned_calls import VersionedFuture
+from laila.entries.versioned_operations import PREFIX
+from laila.errors import LailaError
+from laila.net.futures import Future
+from laila.net.wire.messages import KEYS, MEMORIZE, WRITES
+from laila.pools.ids import resolve_ids
+from laila.system.runtime.deadlines import Deadline
+from laila.system.runtime.mutex import new_mutex
+
+if TYPE_CHECKING:
+    from laila.connection.pool_nodes import Node
+    from laila.entries.replaced_fields import ReplacedEntries
+    from laila.net.transport.link import Link
+    from laila.system.runtime.activity import Activity
+
+
+class Stage(Enum):
+    NEW = auto()
+    """Its caller or the dispatcher may take it."""
+    WITH_CALLER = auto()
+    """Its caller runs it, or was interrupted while it did."""
+    BEHIND = auto()
+    """It waits for earlier calls on its entries."""
+    READY = auto()
+    """It waits for a worker, a link or a leader."""
+    PAUSING = auto()
+    """An attempt has failed, and the next one is not due yet."""
+    WITH_WORKER = auto()
+    SENT = auto()
+    """A link has it."""
+    POLLING = auto()
+    """It is a wait on a pool, which reads whenever there may be news."""
+
+
+class CallOwner(Protocol):
+    def wait_for(self, call: Call, until: float | None) -> None: ...
+    def cancel(self, call: Call) -> None: ...
+    def take_back(self, call: Call, error: LailaError) -> bool: ...
+
+
+class Call:
+    """A call from its start to its answer, through any number of attempts. It is the driver of its future.
+
+    Attributes:
+        is_wait: Whether it is a long poll.
+        has_own_timeout: Whether its caller has set its deadline, which the progress of other calls then never moves.
+        claim: Held while its stage is decided, and by its caller while that runs it.
+        error: Why its last attempt has failed.
+        must_run_alone: Whether a group commit has left it out.
+        before: The unfinished calls that it must not overtake.
+    """
+
+    __slots__ = (
+        "_keys",
+        "_owner",
+        "activity",
+        "arguments",
+        "before",
+        "claim",
+        "deadline",
+        "error",
+        "followers",
+        "future",
+        "has_own_timeout",
+        "is_wait",
+        "link",
+        "must_run_alone",
+        "node",
+        "pauses",
+        "replaced",
+        "stage",
+        "thread",
+        "writes",
+    )
+
+    def __init__(
+        self, owner: CallOwner, future: CallFuture, arguments: Any, deadline: Deadline, has_own_timeout: bool
+    ) -> None:
+        self._owner = owner
+        self.future = future
+        self.arguments = arguments
+        self.deadline = deadline
+        self.has_own_timeout = has_own_timeout
+        self.writes = future.op in WRITES
+        self.is_wait = isinstance(future, VersionedFuture) and future.long_poll
+        self.thread = threading.get_ident()
+        self.claim: Any = new_mutex()
+        self.stage = Stage.NEW
+        self.error: LailaError | None = None
+        self.must_run_alone = False
+        self.pauses: Iterator[float] | None = None
+        self.before: set[Call] = set()
+        self.followers: list[Call] = []
+        self.node: Node | None = None
+        self.link: Link | None = None
+        self.activity: Activity | None = None
+        self.replaced: ReplacedEntries | None = None
+        self._keys: frozenset[str] | None = None
+        future.driver = self
+
+    @property
+    def keys(self) -> frozenset[str]:
+        """The ids of its entries. A call that is alone never needs them."""
+        if self._keys is None:
+            future = self.future
+            if not isinstance(future, VersionedFuture):
+                self._keys = frozenset(resolve_ids(future.ids, nicknames=future.op is not MEMORIZE))
+            else:
+                self._keys = frozenset(() if future.request.do == PREFIX else future.request.ids)
+        return self._keys
+
+    @property
+    def progressed_at(self) -> float:
+        """When a link, a server or the replicas have last moved it on."""
+        at = max(self.deadline.progressed_at, self.future.progressed_at)
+        return at if self.activity is None else max(at, self.activity.progressed_at)
+
+    def must_follow(self, earlier: Call) -> bool:
+        if earlier.is_wait or not (self.writes or earlier.writes):
+            return False
+        return self.future.op is KEYS or not self.keys.isdisjoint(earlier.keys)
+
+    def drive(self, future: Future, deadline: float | None) -> None:
+        self._owner.wait_for(self, deadline)
+
+    def cancel(self, future: Future) -> None:
+        self._owner.cancel(self)
+
+    def retry(self, future: Future, error: LailaError) -> bool:
+        """Return whether the owner takes care of a failure on a link."""
+        return self._owner.take_back(self, error)
+
+
+class EntryOrder:
+    """Which calls a new one must not overtake. Reads of an entry run together, and each write alone.
+
+    Only the dispatcher's thread changes it. Any thread may ask `delays`.
+    """
+
+    def __init__(self) -> None:
+        self._writes: set[Call] = set()
+        self._last_write: dict[str, Call] = {}
+        self._reads: dict[str, set[Call]] = {}
+        """Those that have entered since the last write."""
+
+    def delays(self, call: Call) -> bool:
+        if not self._writes and not self._reads:
+            return False
+        earlier: list[Call] = []
+        if call.future.op is KEYS:
+            earlier += self._writes
+        for key in call.keys:
+            if (write := self._last_write.get(key)) is not None:
+                earlier.append(write)
+            if call.writes:
+                earlier += self._reads.get(key, ())
+        # The dispatcher may not have heard of an answer yet. After an error, the attempt may still be running.
+        return not all(other.future.done and other.future._error is None for other in earlier)
+
+    def enter(self, call: Call) -> Iterable[Call]:
+        """Add a call, and return those that it must not overtake. Nothing waits for a long poll."""
+        if call.future.op is KEYS:
+            return self._writes
+        before = {self._last_write[key] for key in call.keys if key in self._last_write}
+        if call.writes:
+            self._writes.add(call)
+            for key in call.keys:
+                before.update(self._reads.pop(key, ()))
+                self._last_write[key] = call
+        elif not call.is_wait:
+            for key in call.keys:
+                self._reads.setdefault(key, set()).add(call)
+        return before
+
+    def leave(self, call: Call) -> None:
+        self._writes.discard(call)
+        for key in call.keys:
+            if self._last_write.get(key) is call:
+                del self._last_write[key]
+            if (reads := self._reads.get(key)) is not None:
+                reads.discard(call)
+                if not reads:
+                    del self._reads[key]

@@ -1,0 +1,57 @@
+"""The one deadline of a call, which every station on its way asks instead of starting a timeout of its own.
+
+A call with 3 s waits 2 s behind another, so its first request gets 1 s. If that is answered, the store works, and the
+next request gets 3 s again: a large value may take any time, as long as it moves.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable
+from contextvars import ContextVar, copy_context
+from typing import TypeVar
+
+T = TypeVar("T")
+
+_LAST_CHANCE = 0.5
+"""Seconds that a request gets even if its call has used up its time without asking the store."""
+
+_current: ContextVar[Deadline | None] = ContextVar("laila_deadline", default=None)
+current = _current.get
+"""Returns the deadline of the call that this thread is running, or None."""
+
+
+class Deadline:
+    """When a call is given up: `seconds` from now, but not within `patience` seconds of its last progress."""
+
+    __slots__ = ("_first_end", "patience", "progressed_at", "seconds")
+
+    def __init__(self, seconds: float, patience: float) -> None:
+        self.seconds = seconds
+        self.patience = patience
+        self.progressed_at = -math.inf
+        self._first_end = time.monotonic() + seconds
+
+    @property
+    def ends(self) -> float:
+        """The monotonic time."""
+        return max(self._first_end, self.progressed_at + self.patience)
+
+    def advance(self, at: float) -> None:
+        """Note progress at this monotonic time."""
+        if at > self.progressed_at:
+            self.progressed_at = at
+
+    def of_request(self, now: float) -> float:
+        """Return the monotonic time until which a request that begins now may wait for its answer."""
+        return max(self.ends, now + min(self.patience, _LAST_CHANCE))
+
+    def run(self, work: Callable[..., T], *arguments: object) -> T:
+        """Call `work` with this as the `current` deadline.
+
+        The interpreter itself leaves the copied context, so no exception can keep the deadline in force afterwards.
+        """
+        context = copy_context()
+        context.run(_current.set, self)
+        return context.run(work, *arguments)
