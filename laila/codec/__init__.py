@@ -174,11 +174,26 @@ def require_unknown_fields(stored: Encoded, new: Encoded, classes: Collection[ty
     _read_former(before)
     if before.dropped is not None:
         raise before.dropped
+    if not before.is_read:
+        _require_stored_names(stored, new)
     if not before.is_read or not any(unknown for _, unknown in before.objects.values()):
         return
     after = Rewrite(new)
     before.refuse_conversions(decode(_private(new), after)[-1])
     before.refuse_losses(after, classes, _content_of)
+
+
+def _require_stored_names(stored: Encoded, new: Encoded) -> None:
+    """Compare by the names of the fields alone. A later release may also have added a class, or a member of an enum."""
+    from laila.codec.stored_fields import fields_by_class  # few programs meet such a value
+
+    try:
+        before = fields_by_class(stored.head)
+    except (ValueError, TypeError, msgpack.UnpackException):  # a damaged record may be replaced
+        return
+    for name, fields in fields_by_class(new.head).items():
+        if (registration := type_registry.by_name.get(name)) is not None:
+            unknown_fields.refuse_lacking(registration, before.get(name, set()) - fields)
 
 
 def _content_of(value: Any) -> tuple[bytes, ...]:

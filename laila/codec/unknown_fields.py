@@ -38,6 +38,7 @@ EXTRA = 3
 """The index of a model's extra values. Unknown fields among them are only listed, until they are inherited."""
 _MAX_NAMES = 1024
 """The most names of unknown fields that are remembered for a class."""
+_HOW_TO_REPLACE = "Use laila.update, or `evolve` of the variable that you read; to replace the value on purpose, forget it first"
 _Path = tuple[Any, ...]
 
 _by_object: dict[int, tuple[weakref.ref[Any], UnknownFields]] = {}
@@ -157,6 +158,20 @@ def _refusal(cls: type, names: list[str], why: str) -> UnsupportedType:
     )
 
 
+def refuse_lacking(registration: RegisteredClass, lacking: set[str]) -> None:
+    """Raise UnsupportedType unless these stored fields are none, or are declared as removed."""
+    if names := _names(lacking - registration.removed):
+        raise _refusal(registration.cls, names, f"which this program's class lacks. {_HOW_TO_REPLACE}")
+
+
+def refuse_members(classes: Iterable[type]) -> None:
+    """Raise UnsupportedType if one of these classes is outdated. Their objects would replace a manifest's members."""
+    for cls in classes:
+        if names := _names(type_registry.outdated.get(cls, [])):
+            why = "which the members of the stored manifest may have. Give the members nicknames and update them, or"
+            raise _refusal(cls, names, f"{why} forget the manifest first")
+
+
 class Rewrite:
     """The replacement of a record, which is an encoded list whose last item is the value.
 
@@ -227,8 +242,7 @@ class Rewrite:
                 raise _refusal(
                     type(owner),
                     _names(*unknown.values()),
-                    "which this program's class lacks. Use laila.update, or `evolve` of the variable that you read; "
-                    "to replace the value on purpose, forget it first",
+                    f"which this program's class lacks. {_HOW_TO_REPLACE}",
                 )
             kept[fields] -= 1
 

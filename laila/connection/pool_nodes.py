@@ -488,7 +488,7 @@ class PoolNodes:
             elif own:  # asked only now, the same table must have that id
                 node.table.ask(node.peer, self._request("stored_info"), max_age, self._survey_soon)
             if own and node.is_listed and node.table_id and node.table_id != own:
-                keys = restore_keys(own, node.table_id, self._given_address.application)
+                keys = restore_keys({own, *self._former_ids}, node.table_id, self._given_address.application)
                 request = self._request("status_bytes", keys)
                 node.restores.ask(node.peer, request, SURVEY_INTERVAL / 2, self._survey_soon)
 

@@ -10,6 +10,8 @@ of replicas, and a server's own restore, keep the table's id and need no record.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from laila.coordination.application_table import application_id
 from laila.coordination.table import ANY_VERSION, Table
 
@@ -19,11 +21,16 @@ def record_restore(table: Table, origin: str) -> None:
     table.put(_key(origin, table.info().id), ANY_VERSION)
 
 
-def restore_keys(own: str, found: str, application: str) -> list[str]:
-    """Return the keys of the rows, any of which lets a client move between the tables with these ids."""
-    keys = [_key(own, found)]
-    if application:
-        keys.append(_key(application_id(own, application), application_id(found, application)))
+def restore_keys(used: Iterable[str], found: str, application: str) -> list[str]:
+    """Return the keys of the rows, any of which lets a client move to the table with the id `found`.
+
+    `used` are the ids of its own table and of those whose place that has taken, since a backup may be restored twice.
+    """
+    keys = []
+    for origin in sorted(used):
+        keys.append(_key(origin, found))
+        if application:
+            keys.append(_key(application_id(origin, application), application_id(found, application)))
     return keys
 
 

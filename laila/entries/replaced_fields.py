@@ -27,7 +27,7 @@ class ReplacedEntries:
             self._reads.append((entry, read))
 
     def require_known_fields(self) -> None:
-        """Wait for the reads. Raises UnsupportedType if the write would erase a field, and the errors of a read."""
+        """Raise UnsupportedType if the write would erase a field, or the error of a read. All reads have ended."""
         for entry, read in self._reads:
             try:
                 stored = read.result

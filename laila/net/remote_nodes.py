@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, dataclass
 from typing import Any, Protocol
 
@@ -81,6 +81,8 @@ class RemoteNode(HtmlRepr, ABC):
         ids: Sequence[str] = (),
         *,
         send: bool = True,
+        is_barrier: bool = False,
+        check: Callable[[], None] | None = None,
     ) -> Link:
         """Pass a request to `Link.submit`, and return the link. Raises PeerLost."""
         if self.communication.forked:
@@ -91,7 +93,9 @@ class RemoteNode(HtmlRepr, ABC):
             future.driver = link
             try:
                 envelope = pack_call(op, pool, arguments, route)
-                link.submit(envelope, buffers, future, timeout, ids, send=send)
+                link.submit(
+                    envelope, buffers, future, timeout, ids, send=send, is_barrier=is_barrier, check=check
+                )
             except PeerLost as error:
                 # This link may have been retired in the meantime because it was one of two. Then the other link is
                 # used.

@@ -49,11 +49,11 @@ def check(config: NodeConfig) -> NodeSecrets:
         else:
             with attribute_errors(config, "state_dir", "the default pool cannot be kept there"):
                 _check_pool(pool)
-                _require_lasting(pool)
     for replica in config.replicas:
         with attribute_errors(config, "replicas", f"replica {replica.name!r} cannot be opened"):
             _require_directory(replica.path, os.W_OK)
             VolumeGuard(replica.path).admit()
+            _require_lasting(replica.path, "put it on a volume")
     for volume in config.volumes:
         with attribute_errors(config, "volumes", f"{volume} cannot be used"):
             os.scandir(volume).close()
@@ -101,16 +101,16 @@ def _check_pool(pool: PoolConfig) -> None:
     elif pool.path is not None:
         _require_directory(pool.path, os.R_OK)
         VolumeGuard(pool.path).admit()
+    if pool.path is not None and pool.kind not in SERVER_KINDS:
+        _require_lasting(pool.path, f"put it on a volume, or write {pool.name}=memory among the pools")
 
 
-def _require_lasting(pool: PoolConfig) -> None:
-    """Raise BadConfig if a restart of this node erases the pool, as it does the scratch space of its container."""
-    assert pool.path is not None
-    mount = mount_of(pool.path)
+def _require_lasting(path: Path, advice: str) -> None:
+    """Raise BadConfig if a restart of this node erases a path, as it does the scratch space of its container."""
+    mount = mount_of(path)
     if is_erased_by_restart(mount):
         raise BadConfig(
-            f"{pool.path.parent} ({mount.fstype}) is erased when this container or machine restarts; put it on a "
-            f"volume, or add the pool {pool.name}=memory"
+            f"{path} ({mount.fstype}) is erased when this container or machine restarts; {advice}"
         )
 
 

@@ -6,6 +6,8 @@ from collections.abc import Callable, ItemsView, Iterator, KeysView, Mapping, Va
 from typing import Any, Unpack
 
 from laila.codec import Encoded
+from laila.codec.type_registry import outdated
+from laila.codec.unknown_fields import refuse_members
 from laila.entries.call_future import CallFuture
 from laila.entries.memory_api import Target
 from laila.entries.versioned_calls import NOT_GIVEN, NotGiven
@@ -50,7 +52,7 @@ class Manifest(Entry):
         BadValue: A leaf is neither an entry nor an id, or two different entries have the same id.
     """
 
-    __slots__ = ("_by_id", "_fetched", "_given", "_leaves", "_leaves_at_risk", "_tree")
+    __slots__ = ("_by_id", "_fetched", "_given", "_leaves", "_leaves_at_risk", "_tree", "_unnamed_classes")
 
     _tree: dict[Any, Any] | None
     _leaves: list[str]
@@ -59,6 +61,8 @@ class Manifest(Entry):
     """The content reference of each given entry, by its `reference`."""
     _fetched: CallFuture | None
     _leaves_at_risk: list[Entry]
+    _unnamed_classes: set[type]
+    """The classes of the copies and new objects in its members without a name, which replace no entry one to one."""
 
     def __init__(
         self,
@@ -73,12 +77,17 @@ class Manifest(Entry):
         given: dict[str, Encoded] = {}
         by_id: dict[str, str] = {}
         at_risk: list[Entry] = []
+        unnamed: set[type] = set()
 
         def name(leaf: object) -> str:
             if isinstance(leaf, Entry):
                 # This also fixes a variable's version: an assignment creates the next one.
                 items = leaf._to_store()
                 at_risk.extend(leaf._at_risk())
+                if isinstance(leaf, Manifest):
+                    unnamed.update(leaf._unnamed_classes)
+                elif leaf._is_unique():
+                    unnamed.update(leaf._untraceable or ())
                 reference = leaf.content_reference()
                 given.update(items if isinstance(leaf, Manifest) else (), **{reference: leaf.record})
                 inner = leaf._by_id.items() if isinstance(leaf, Manifest) else ()
@@ -107,6 +116,7 @@ class Manifest(Entry):
         for field, value in fields.items():
             object.__setattr__(self, field, value)
         object.__setattr__(self, "_leaves_at_risk", at_risk)
+        object.__setattr__(self, "_unnamed_classes", unnamed)
 
     @property
     def scopes(self) -> list[str]:
@@ -192,7 +202,11 @@ class Manifest(Entry):
         ]
 
     def _at_risk(self) -> list[Entry]:
-        return [*super()._at_risk(), *self._leaves_at_risk]
+        has_copies = not self._unnamed_classes.isdisjoint(outdated) and not self._is_unique()
+        return [self, *self._leaves_at_risk] if has_copies else self._leaves_at_risk
+
+    def _require_fields_of(self, stored: Encoded) -> None:
+        refuse_members(self._unnamed_classes)
 
     def _members(self) -> list[str]:
         self._require_tree()

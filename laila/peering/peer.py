@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from functools import partial
+from collections.abc import Callable
 from typing import Any, NoReturn, Protocol
 
 from laila.codec import Encoded
@@ -47,7 +47,8 @@ class RemoteMemory(RemoteNode, MemoryApi):
         if future.persist:
             future.keep = self.communication.keep
         if future.at_risk:
-            self._require_known_fields(future, pool)
+            self.enqueue(future, *request_of(future, pool, arguments), check=self._comparison(future, pool))
+            return
         if len(future.ids) == 1:
             link, route = self._route()
             future.driver = link
@@ -56,13 +57,16 @@ class RemoteMemory(RemoteNode, MemoryApi):
         self.enqueue(future, *request_of(future, pool, arguments))
 
     def _call_versioned(self, future: VersionedFuture, pool: str | None) -> None:
-        if future.at_risk:
-            self._require_known_fields(future, pool)
-        self.enqueue(future, *versioned_request_of(future, pool))
+        check = self._comparison(future, pool) if future.at_risk else None
+        self.enqueue(future, *versioned_request_of(future, pool), check=check)
 
-    def _require_known_fields(self, write: CallFuture, pool: str | None) -> None:
-        """Compare in the caller's thread, so that none of its later calls overtakes the write."""
-        ReplacedEntries(write.at_risk, partial(self._call_versioned, pool=pool)).require_known_fields()
+    def _comparison(self, write: CallFuture, pool: str | None) -> Callable[[], None]:
+        """Read the entries that a write replaces, and return its check. The link holds it until they have arrived."""
+
+        def send(read: VersionedFuture) -> None:
+            self.enqueue(read, *versioned_request_of(read, pool), is_barrier=True)
+
+        return ReplacedEntries(write.at_risk, send).require_known_fields
 
 
 class Peer(LinkedNode, RemoteMemory):

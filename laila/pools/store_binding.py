@@ -46,6 +46,7 @@ class StoreBinding:
     def __init__(self, where: Callable[[], str]) -> None:
         self.id = ""
         self.application = ""
+        self._former_ids: set[str] = set()
         self._where = where
         self._checked_at = -math.inf
         self._checking = _Checking()
@@ -73,11 +74,12 @@ class StoreBinding:
         own = self.id
         found = table_id(*read([ID_KEY]))
         if own and found != own:
-            keys = restore_keys(own, found, self.application)
+            keys = restore_keys({own, *self._former_ids}, found, self.application)
             if not any(read(list(map(record_key, keys)))):
                 self.doubt()
                 raise StorageError(other_store(self._where()), reason="ESTALE", executed="no")
             log.info("%s has a new store, restored from a backup; going on with that one", self._where())
+            self._former_ids.add(own)
             self.id = found
         self.note(found)
         self._checked_at = began

@@ -332,7 +332,7 @@ def test_a_first_write_is_compared_in_the_order_of_the_calls(release, deploy, wa
 
 
 @pytest.mark.parametrize("release", ["dataclass"], indirect=True)
-@pytest.mark.parametrize("way", ["sqlite", "connection"])
+@pytest.mark.parametrize("way", ["sqlite", "connection", "peer"])
 def test_the_comparison_does_not_keep_the_caller_waiting(release, way, tmp_path, monkeypatch):
     may_read = threading.Event()
     read = SqliteBackend.read
@@ -344,6 +344,42 @@ def test_the_comparison_does_not_keep_the_caller_waiting(release, way, tmp_path,
         assert not write.done
         may_read.set()
         assert api.remember("job").data == job
+
+
+@pytest.mark.parametrize("has_new_field", [True, False])
+def test_a_value_that_cannot_be_read_keeps_its_new_fields(release, deploy, policy, has_new_field):
+    state = deploy(enum.Enum("State", "QUEUED PAUSED"), "app.State")
+    new = release("a", c=0) if has_new_field else release("a")
+    store(policy, [new(a=state.PAUSED)], laila.constant)
+    state = deploy(enum.Enum("State", "QUEUED"), "app.State")
+    old = release("a")
+    write = policy.memorize(laila.constant([old(a=state.QUEUED)], nickname="job"))
+    if has_new_field:
+        assert "would lose the stored fields ['c']" in str(write.exception)
+    else:
+        assert write.exception is None
+
+
+@pytest.mark.filterwarnings("ignore:this program has read")
+@pytest.mark.parametrize("release", ["dataclass"], indirect=True)
+def test_a_manifest_is_not_replaced_by_one_with_copies_of_its_members(release, deploy, policy):
+    def save(job):
+        policy.memorize(laila.manifest({"job": laila.constant(job)}, nickname="checkpoint")).wait()
+
+    save(release("a", c=0)(a=1, c=7))
+    release("a")
+    job = policy.remember(policy.remember("checkpoint").data["job"]).data
+    with pytest.raises(UnsupportedType, match=r"\['c'\] of a Job.*forget the manifest"):
+        save(copied(job, a=2))
+    job.a = 2
+    save(job)
+
+
+@pytest.mark.parametrize("release", ["dataclass"], indirect=True)
+def test_a_key_does_not_hide_the_fields_of_the_entry_with_that_nickname(release, policy):
+    store(policy, release("a", c=0)(a=1, c=7), laila.constant)
+    with pytest.raises(UnsupportedType, match="would lose"):
+        policy.alpha_pool["job"] = release("a")(a=2)
 
 
 @pytest.mark.parametrize("release", ["dataclass"], indirect=True)

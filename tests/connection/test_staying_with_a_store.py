@@ -168,8 +168,11 @@ def test_an_emptied_server_gets_no_write_until_the_restore(nodes, kind, tmp_path
             refusal_of(lambda: connection.memorize(constant(1)).wait())
             refusal_of(lambda: connection.lock("report", timeout=1).acquire())
             assert pool.count() == 0
-        run(nodes, "backup", "restore", backup, "--store", address)
-        assert sell(connection) == 2
+        for _ in range(2):  # as when the first new server is lost too
+            with open_pool(address) as pool:
+                erase(pool)
+            run(nodes, "backup", "restore", backup, "--store", address)
+            assert sell(connection) == 2
 
 
 @pytest.fixture(params=[POSTGRES, REDIS, S3])
@@ -197,6 +200,18 @@ def test_a_pool_object_stays_with_its_store(pool, has_newcomer):
             with pytest.raises(StorageError, match=CAUSE):
                 call()
         assert other.keys() == (["other"] if has_newcomer else [])
+
+
+def test_a_reader_that_has_begun_on_an_empty_pool_stays_with_what_it_reads_later(pool, monkeypatch):
+    monkeypatch.setattr("laila.pools.store_binding.MAX_AGE", 1e9)
+    assert pool["ticket"] is None
+    with pool.opener() as other:
+        other["ticket"] = 41
+        assert pool["ticket"] == 41
+        erase(other)
+    monkeypatch.setattr("laila.pools.store_binding.MAX_AGE", 0.0)
+    with pytest.raises(StorageError, match=CAUSE):
+        pool["ticket"] = 1
 
 
 def test_the_id_of_a_store_is_not_its_content(pool):

@@ -207,10 +207,12 @@ def test_a_volume_that_may_not_be_written_is_one_sentence(engine: Any, tmp_path:
         {"tmpfs": {"/var/lib/laila": "mode=1777"}},
         {"tmpfs": {"/var/lib/laila": "mode=1777"}, "init": True},
         {"environment": {"LAILA_STATE_DIR": "/dev/shm/state"}},  # noqa: S108  inside the container
+        {"read_only": False, "environment": {"LAILA_POOLS": "kept=sqlite:/dev/shm/kept"}},
+        {"read_only": False, "environment": {"LAILA_REPLICAS": "store=/dev/shm/replica"}},
         {"read_only": False, "environment": {"KUBERNETES_SERVICE_HOST": "127.0.0.1"}},
     ],
 )
-def test_the_default_pool_is_not_kept_where_a_restart_erases_it(engine, tmp_path, options):
+def test_no_pool_is_kept_where_a_restart_erases_it(engine, tmp_path, options):
     with node(engine, tmp_path, **options) as container:
         assert container.wait(timeout=60)["StatusCode"] == 2
         assert "is erased when this container or machine restarts" in container.logs().decode()
@@ -225,16 +227,29 @@ def test_the_default_pool_in_the_layer_of_a_container_survives_its_restart(engin
         assert container.exec_run("laila remember --nickname kept").output.split() == [b"41"]
 
 
-@pytest.mark.parametrize("init", [False, True])
-def test_a_lock_that_no_other_container_sees_is_refused(engine, tmp_path, init):
-    command = "lock job --locks /mnt/shared/locks -- true"
-    with node(engine, tmp_path, read_only=False, init=init, command=command) as container:
+LOCK = "lock job --locks /mnt/shared/locks -- true"
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"command": LOCK},
+        {"command": LOCK, "init": True},
+        {"entrypoint": ["sh", "-c", f"true && laila {LOCK} || exit 2"]},
+        {"command": LOCK.replace("/mnt/shared", "/tmp"), "tmpfs": TMPFS},  # noqa: S108  inside the container
+    ],
+)
+def test_a_lock_that_no_other_container_sees_is_refused(engine, tmp_path, options):
+    with node(engine, tmp_path, read_only=False, **options) as container:
         assert container.wait(timeout=60)["StatusCode"] == 2
         assert "every copy would get the lock" in container.logs().decode()
+
+
+def test_a_lock_on_a_volume_is_granted(engine, tmp_path):
     (tmp_path / "shared").mkdir()
     (tmp_path / "shared").chmod(0o777)
     volume = {str(tmp_path / "shared"): {"bind": "/mnt/shared"}}
-    with node(engine, tmp_path, init=init, command=command, volumes=volume) as container:
+    with node(engine, tmp_path, command=LOCK, volumes=volume) as container:
         assert container.wait(timeout=60)["StatusCode"] == 0, container.logs()
 
 

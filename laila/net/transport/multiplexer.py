@@ -367,8 +367,13 @@ class Multiplexer(Channel):
         ids: Sequence[Hashable] = (),
         *,
         send: bool = True,
+        is_barrier: bool = False,
+        check: Callable[[], None] | None = None,
     ) -> None:
         """Queue a request, behind earlier ones on the entries `ids`. `call` gets the reply or the error.
+
+        Later requests on those wait for the answer to a barrier. `check` runs just before the request is sent, and an
+        error that it raises fails the call.
 
         Without `send`, the caller must call `drive` or `share` next, which sends it. That saves a claim and a patrol.
 
@@ -378,8 +383,14 @@ class Multiplexer(Channel):
         if len(self.pending) + self._order.waiting >= self.peer.max_requests:
             self._await_capacity(self.peer.max_requests, timeout)
         large = needs_credit(envelope, buffers) if buffers else len(envelope) > MAX_INLINE
-        if large or self._order.last:
-            self._order.submit(ids, call, partial(self._submit, envelope, buffers, timeout), large=large)
+        if large or is_barrier or check is not None or self._order.last:
+
+            def start(receiver: PendingCall) -> None:
+                if check is not None:
+                    check()
+                self._submit(envelope, buffers, timeout, receiver)
+
+            self._order.submit(ids, call, start, large=large or is_barrier)
         else:
             self._submit(envelope, buffers, timeout, call, send)
 

@@ -326,6 +326,8 @@ class PostgresBackend(ServerBackend, BatchRemoving, Searchable, Tagged, TagListi
             group = ids[start : start + _GROUP]
             rows = self._confirmed_query("read", group, sql.rows(columns), sql.array(group), *values)
             by_key.update({row[0]: row[1:] for row in rows})
+        if by_key:
+            self._note_content()
         return by_key
 
     def _record(self, key: bytes, row: tuple[Any, ...]) -> Encoded | None:

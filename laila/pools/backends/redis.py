@@ -273,6 +273,8 @@ class RedisBackend(ServerBackend, Searchable):
         values: list[Buffer | None] = reply.results[0]
         if None in values:
             self._refuse_eviction("read", reply)
+        if any(values):
+            self._note_content()
         for at, buffer in memory.items():
             value = memoryview(values[at] or b"")
             if len(value) == len(buffer):  # otherwise another program has just replaced it

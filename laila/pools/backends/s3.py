@@ -436,7 +436,10 @@ class S3Backend(ServerBackend, BatchRemoving, DatedListing, Searchable, Tagged, 
         return [tagged and tagged[0] for tagged in self.read_tagged(keys)]
 
     def read_tagged(self, keys: Sequence[str]) -> list[tuple[Encoded, str] | None]:
-        return self._each(self._entry, encode_keys(self, keys))
+        records = self._each(self._entry, encode_keys(self, keys))
+        if any(records):
+            self._note_content()
+        return records
 
     def tags(self, keys: Sequence[str]) -> list[str | None]:
         heads = self._each(lambda key: self._head(self._name(key)), encode_keys(self, keys))

@@ -73,6 +73,7 @@ class ServerBackend(Backend, Served, Shared):
         self.is_bound = True
         """Whether all requests are refused while the server has another store than this process has used."""
         self._has_id = False
+        self._has_read_content = False
 
     def note_table(self, table_id: str) -> None:
         self.binding.note(table_id)
@@ -81,6 +82,13 @@ class ServerBackend(Backend, Served, Shared):
         """Call this before each request. Raises StorageError."""
         if self.is_bound:
             self.binding.check_if_due(self.read)
+
+    def _note_content(self) -> None:
+        """Call this when a read has found a record. A pool that was empty at the last check has an id by now."""
+        if not (self._has_read_content or self.binding.id or self._has_id):
+            self._has_read_content = True
+            self.binding.doubt()
+            self._require_own_store()
 
     def give_id(self, keys: Collection[str] = ()) -> None:
         """Give a new pool the id by which it is told from a blank one later. Call this before storing these keys."""

@@ -13,6 +13,7 @@ from laila.system.files.mounts import Mount
 
 _ENGINE_TMPFS = ("tmpfs", "shm")
 """The sources with which an engine mounts a new tmpfs. One with another name is kept mounted by whoever named it."""
+_SCRATCH = ("/tmp", "/dev/shm")  # noqa: S108  they are compared, not used
 _INIT_SHIMS = ("catatonit", "docker-init", "dumb-init", "podman-init", "tini")
 """The programs that start one command in a container, as with `docker run --init`."""
 
@@ -26,14 +27,20 @@ def is_erased_by_restart(mount: Mount) -> bool:
 
 
 def is_hidden_from_copies(mount: Mount) -> bool:
-    """Whether no other copy of this process sees the mount. A tmpfs may be a volume that several containers share."""
-    return _is_own_layer(mount) and _is_main_process()
+    """Whether no other copy of this process sees the mount. Elsewhere, a tmpfs may be a volume that they share."""
+    is_scratch = _is_own_tmpfs(mount) and mount.point in _SCRATCH
+    return (is_scratch or _is_own_layer(mount)) and _is_main_process()
 
 
 def _is_main_process() -> bool:
-    if os.getppid() == 1:
-        return Path("/proc/1/comm").read_text().strip() in _INIT_SHIMS
-    return os.getpid() == 1
+    if os.getppid() != 1:
+        return os.getpid() == 1
+    program, *arguments = Path("/proc/1/cmdline").read_text(errors="replace").split("\0")
+    if arguments[:1] == [
+        "-c"
+    ]:  # the shell form of a Dockerfile's CMD, unless it runs several programs at once
+        return Path(program).name.endswith("sh") and "&" not in arguments[1].replace("&&", "")
+    return Path(program).name in _INIT_SHIMS
 
 
 def _is_own_tmpfs(mount: Mount) -> bool:
