@@ -38,7 +38,10 @@ EXTRA = 3
 """The index of a model's extra values. Unknown fields among them are only listed, until they are inherited."""
 _MAX_NAMES = 1024
 """The most names of unknown fields that are remembered for a class."""
-_HOW_TO_REPLACE = "Use laila.update, or `evolve` of the variable that you read; to replace the value on purpose, forget it first"
+_HOW_TO_REPLACE = (
+    "Use laila.update, or `evolve` of the variable that you read; "
+    "to replace the value on purpose, forget it first"
+)
 _Path = tuple[Any, ...]
 
 _by_object: dict[int, tuple[weakref.ref[Any], UnknownFields]] = {}

@@ -30,6 +30,7 @@ _ADVICE = {
     errno.ENOTDIR: "choose a directory",
     errno.EEXIST: "choose a directory",
     errno.EISDIR: "choose a file",
+    errno.ENOENT: "create what the symbolic link points to, or choose another path",
 }
 
 
@@ -52,6 +53,8 @@ def check(config: NodeConfig) -> NodeSecrets:
     for replica in config.replicas:
         with attribute_errors(config, "replicas", f"replica {replica.name!r} cannot be opened"):
             _require_directory(replica.path, os.W_OK)
+            if any(pool.path and pool.path.resolve() == replica.path.resolve() for pool in config.pools):
+                raise BadConfig(f"{replica.path} is a pool's path too; give each its own")
             VolumeGuard(replica.path).admit()
             _require_lasting(replica.path, "put it on a volume")
     for volume in config.volumes:
@@ -123,6 +126,8 @@ def _require_file(path: Path) -> None:
 def _require_directory(path: Path, access: int) -> None:
     """Raise OSError unless this user has the access to a directory, or could create it."""
     path = path.absolute()
+    if path.is_symlink() and not path.exists():
+        raise _error(errno.ENOENT)
     if not path.exists():
         _require_directory(path.parent, os.W_OK)
     elif not path.is_dir():

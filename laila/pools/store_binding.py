@@ -51,6 +51,11 @@ class StoreBinding:
         self._checked_at = -math.inf
         self._checking = _Checking()
 
+    @property
+    def is_checking(self) -> bool:
+        """Whether this thread is reading the id."""
+        return self._checking.is_running
+
     def note(self, found: str) -> None:
         """Take the id that a request has read or created, unless one is known."""
         self.id = self.id or found

@@ -214,6 +214,16 @@ def test_a_reader_that_has_begun_on_an_empty_pool_stays_with_what_it_reads_later
         pool["ticket"] = 1
 
 
+def test_a_reader_stays_with_a_pool_that_had_no_id(pool):
+    with pool.opener() as old_release:
+        old_release.backend.is_bound = False
+        old_release["ticket"] = 41
+        assert pool["ticket"] == 41
+        erase(old_release)
+    with pytest.raises(StorageError, match=CAUSE):
+        pool["ticket"] = 1
+
+
 def test_the_id_of_a_store_is_not_its_content(pool):
     pool["ticket"] = 1
     assert pool.keys(include_index=True) == ["ticket"]

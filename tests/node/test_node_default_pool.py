@@ -96,6 +96,14 @@ def test_the_default_pool_is_not_kept_in_a_new_tmpfs(monkeypatch, check, source,
     check(pools="alpha=memory")
 
 
+def test_the_check_refuses_paths_that_the_start_would(tmp_path, check):
+    (tmp_path / "link").symlink_to(tmp_path / "absent")
+    with pytest.raises(BadConfig, match="symbolic link"):
+        check(state_dir=str(tmp_path / "link"))
+    with pytest.raises(BadConfig, match="a pool's path too"):
+        check(pools=f"files=filesystem:{tmp_path}/data", replicas=f"store={tmp_path}/data")
+
+
 @pytest.mark.real
 @pytest.mark.smoke
 def test_the_example_of_the_readme_survives_a_killed_node(tmp_path, nodes):

@@ -86,6 +86,7 @@ _REASONS = {
     "55P03": "ETIMEDOUT", "40001": "EBUSY", "40P01": "EBUSY", "58030": "EIO", "3D000": "ENOENT", "42P01": "ENOENT",
     "42703": "EINVAL", "25P03": "ETIMEDOUT",
 }  # fmt: skip
+_NO_TABLE = "42P01"
 _CLASSES = {"28": "EACCES", "08": "ENOTCONN", "57": "ECONNRESET", "58": "EIO", "XX": "EIO"}
 _CONNECTION_ERRNOS = ("ECONNREFUSED", "ECONNRESET", "EHOSTUNREACH", "ENETUNREACH", "ETIMEDOUT", "EPIPE")
 
@@ -588,6 +589,9 @@ class PostgresBackend(ServerBackend, BatchRemoving, Searchable, Tagged, TagListi
             failure = self._error(doing, error, error.reason, error.advice)
         except Failed as failed:
             failure = self._error(doing, failed.error, _reason(failed), failed.advice, unknown=failed.unknown)
+            if failed.sqlstate == _NO_TABLE and self.binding.id and not self.binding.is_checking:
+                self._prepared = False  # so that the check finds no id, and gives the cause
+                self._require_own_store()
         raise failure
 
     def close(self) -> None:

@@ -12,7 +12,16 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from laila.errors import BadConfig, StorageError
-from laila.pools.backend import MAYBE_CHANGED, Backend, Peek, Served, Shared, before_change, encode_keys
+from laila.pools.backend import (
+    MAYBE_CHANGED,
+    Backend,
+    Peek,
+    Served,
+    Shared,
+    before_change,
+    encode_keys,
+    is_transient,
+)
 from laila.pools.base import NAME
 from laila.pools.changes import Changes
 from laila.pools.pool_table import PoolTable
@@ -84,16 +93,22 @@ class ServerBackend(Backend, Served, Shared):
             self.binding.check_if_due(self.read)
 
     def _note_content(self) -> None:
-        """Call this when a read has found a record. A pool that was empty at the last check has an id by now."""
-        if not (self._has_read_content or self.binding.id or self._has_id):
-            self._has_read_content = True
-            self.binding.doubt()
-            self._require_own_store()
+        """Call this when a read has found a record. A pool of 0.1.0 may still lack its id, and gets one now."""
+        if self._has_read_content or self.binding.id or self.binding.is_checking:
+            return
+        self._has_read_content = True
+        try:
+            self.give_id()
+        except StorageError as error:
+            if is_transient(error) and error.reason != "EROFS":  # whoever may not write can do no harm either
+                self._has_read_content = False
+                raise
 
     def give_id(self, keys: Collection[str] = ()) -> None:
         """Give a new pool the id by which it is told from a blank one later. Call this before storing these keys."""
         if self.binding.id or self._has_id or ID_KEY in keys or not self.is_bound:
             return
+        self._has_read_content = True  # the reads that follow are for the id
         with before_change():
             PoolTable(self, Changes(self), self.where).create_id()
         self._has_id = True

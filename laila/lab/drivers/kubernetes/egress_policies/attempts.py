@@ -22,8 +22,8 @@ from laila.lab.drivers.kubernetes import pod_status
 from laila.lab.drivers.kubernetes.cluster import PodProgram
 from laila.lab.drivers.kubernetes.pods import NodePods, workload_of
 from laila.lab.topology.destinations import Destination
-from laila.system.concurrency import in_parallel
 from laila.system.line_channel import run_to_end
+from laila.system.runtime.concurrency import in_parallel
 
 Passes = Callable[[Any, Destination], bool]
 """Whether the lab lets a pod reach an address outside the namespace."""
