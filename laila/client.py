@@ -39,14 +39,16 @@ from laila.servers.server_address import without_password
 from laila.system.closable import Closable
 from laila.system.display.prompt import Facts
 from laila.system.runtime.exits import at_exit_once
-from laila.system.runtime.forks import PerProcess, connected, unlocked_in_child
+from laila.system.runtime.forks import PerProcess, connected, notice_fork, unlocked_in_child
 from laila.trust.identity import client_identity
 from laila.trust.keyring import Keyring, Secret, cluster_keyring
 
 if TYPE_CHECKING:
     from laila.agents import DistributedAgent
     from laila.connection.pool_nodes import PoolNodes
-    from laila.locks import Lock, LockService
+    from laila.locks import Lock
+    from laila.locks.connection_locks import ConnectionLocks
+    from laila.locks.table_lock import TableService
     from laila.stores.shared import SharedArtifactStore
 
 STORE_ENV = "LAILA_STORE"
@@ -164,7 +166,7 @@ class Connection(MemoryApi, TableSource, Closable):
         self._dispatcher = PerProcess(self._open_dispatcher)
         self._mutex = unlocked_in_child(threading.RLock())
         self._agents: list[DistributedAgent] = []
-        self._lock_services: dict[float | None, LockService] = {}
+        self._locks: ConnectionLocks | None = None
         self._artifacts: SharedArtifactStore | None = None
         self._closed = False
         self._token = secrets.token_hex(8)
@@ -185,11 +187,14 @@ class Connection(MemoryApi, TableSource, Closable):
             BadName: `name` is not a valid name.
             BadConfig: `ttl` is out of range.
         """
+        self._require_open()
         with self._mutex:
             self._require_open()
-            if ttl not in self._lock_services:
-                self._lock_services[ttl] = self._open_locks(ttl)
-            return self._lock_services[ttl].lock(name, timeout=timeout)
+            if self._locks is None:
+                from laila.locks.connection_locks import ConnectionLocks
+
+                self._locks = ConnectionLocks(self._open_locks, self.timeout)
+            return self._locks.service(ttl).lock(name, timeout=timeout)
 
     @property
     def artifacts(self) -> SharedArtifactStore:
@@ -197,14 +202,10 @@ class Connection(MemoryApi, TableSource, Closable):
         from laila.stores.shared import SharedArtifactStore
 
         self._require_open()
-        if self._artifacts is None:
-            store = SharedArtifactStore(self)  # it may wait for the nodes, so the mutex is not held
-            with self._mutex:
-                if self._artifacts is None:
-                    self._artifacts = store
-                else:
-                    store.close()
-        return self._artifacts
+        with self._mutex:
+            if self._artifacts is None:
+                self._artifacts = SharedArtifactStore(self)
+            return self._artifacts
 
     def agent(self, agent_id: str | None = None, **options: Any) -> DistributedAgent:
         """Return a new agent that shares this address's tasks. It is closed with the connection at the latest.
@@ -237,7 +238,7 @@ class Connection(MemoryApi, TableSource, Closable):
             if self._closed:
                 return
             self._closed = True
-            parts: list[Closable | None] = [*self._lock_services.values(), self._artifacts, *self._agents]
+            parts: list[Closable | ConnectionLocks | None] = [self._locks, self._artifacts, *self._agents]
         with contextlib.ExitStack() as stack:
             if self._pool is not None:
                 stack.callback(self._pool.close)
@@ -258,6 +259,7 @@ class Connection(MemoryApi, TableSource, Closable):
         )
 
     def _require_open(self) -> None:
+        notice_fork()
         if self._closed:
             raise Closed(f"the connection to {self.address} was closed; connect again")
 
@@ -282,18 +284,15 @@ class Connection(MemoryApi, TableSource, Closable):
         assert isinstance(route, NodesRoute)
         return route.nodes
 
-    def _open_locks(self, ttl: float | None) -> LockService:
+    def _open_locks(self, ttl: float | None) -> TableService:
         from laila.locks.lock_server import ServerSettings
         from laila.locks.table_lock import TableService, connect_table
 
         options = {"ttl": ttl, "timeout": min(self.timeout, ServerSettings().timeout)}
         if self._nodes_address is None:
             # A renewal needs a shorter timeout than the pool's, so locks have their own connection.
-            service = connect_table(self._given_address, ttl=ttl, beside=self._pool)
-        else:
-            service = TableService(self._table(create=False), ServerSettings.parse(self.address, options)[0])
-        service.max_outage = self.timeout
-        return service
+            return connect_table(self._given_address, ttl=ttl, beside=self._pool)
+        return TableService(self._table(create=False), ServerSettings.parse(self.address, options)[0])
 
     # -- for stores and agents --
 

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from functools import partial
 from operator import itemgetter
-from typing import Any
+from typing import Any, TypeVar
 
 from laila.agents.leases import Leases
 from laila.agents.on_volume import VolumeStorage
@@ -30,6 +30,8 @@ from laila.locks.callers import in_thread
 from laila.system.clock import SYSTEM, Clock
 from laila.system.closable import Closable
 from laila.system.name_rules import check_name
+from laila.system.runtime import deadlines
+from laila.system.runtime.activity import Activity
 from laila.trust.keyring import Secret
 
 MAX_WAIT = 60.0
@@ -39,6 +41,8 @@ _MAX_THREAD_WAIT = 5.0
 """Seconds for which the thread of a cancelled coroutine may go on waiting."""
 
 _waiting_coroutines: set[_Pauses] = set()
+
+T = TypeVar("T")
 
 
 class _Pauses:
@@ -50,6 +54,7 @@ class _Pauses:
         self._clock = clock
         self._end = clock.now() + timeout
         self._polls = poll_pauses()
+        self.deadline = deadlines.of_wait(timeout)
 
     def are_over(self) -> bool:
         return self._clock.now() >= self._end
@@ -230,6 +235,9 @@ class AgentDirectory(Closable):
                 run again, only when the time is up.
         """
         pauses = self._pauses(timeout)
+        return pauses.deadline.run(self._wait_result, task_id, timeout, pauses)
+
+    def _wait_result(self, task_id: str, timeout: float | None, pauses: _Pauses) -> dict[str, Any]:
         result = self._poll_result(task_id)
         while result is None:
             wait, seconds = self._next_change(task_id)
@@ -244,16 +252,22 @@ class AgentDirectory(Closable):
         import asyncio  # importing it costs more than this module, and only this method needs it
 
         pauses = self._pauses(timeout)
-        while (result := await in_thread(partial(self._poll_result, task_id))) is None:
-            wait, seconds = await in_thread(partial(self._next_change, task_id))
+        activity = Activity()  # so that a cancelled task leaves no thread that waits for the end of an outage
+
+        async def step(work: Callable[..., T], *arguments: object) -> T:
+            run = partial(pauses.deadline.run, activity.run, work, *arguments)
+            return await in_thread(run, cancel=activity.abandon)
+
+        while (result := await step(self._poll_result, task_id)) is None:
+            wait, seconds = await step(self._next_change, task_id)
             if pauses.are_over():
-                raise await in_thread(partial(self._no_result, task_id, timeout))
+                raise await step(self._no_result, task_id, timeout)
             if not self._storage.is_remote or len(_waiting_coroutines) >= _MAX_WAITING_THREADS:
                 await asyncio.sleep(pauses.next_poll())
                 continue
             _waiting_coroutines.add(pauses)
             try:
-                await in_thread(partial(pauses.wait, wait, min(seconds, _MAX_THREAD_WAIT)))
+                await step(pauses.wait, wait, min(seconds, _MAX_THREAD_WAIT))
             finally:
                 _waiting_coroutines.discard(pauses)
         return result

@@ -125,6 +125,16 @@ class Call:
         at = max(self.deadline.progressed_at, self.future.progressed_at)
         return at if self.activity is None else max(at, self.activity.progressed_at)
 
+    @property
+    def may_have_run(self) -> bool:
+        """Whether it is a write that is under way."""
+        return self.writes and self.stage in (Stage.WITH_CALLER, Stage.WITH_WORKER, Stage.SENT)
+
+    @property
+    def outcome(self) -> str:
+        """What the error says of a call that is given up."""
+        return "it may have run" if self.may_have_run else "it has not run"
+
     def must_follow(self, earlier: Call) -> bool:
         if earlier.is_wait or not (self.writes or earlier.writes):
             return False

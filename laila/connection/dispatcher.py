@@ -20,6 +20,7 @@ claim free and the call unanswered, the caller was interrupted, and the calls be
 from __future__ import annotations
 
 import math
+import queue
 import sys
 import threading
 import time
@@ -27,7 +28,6 @@ import weakref
 from collections import deque
 from collections.abc import Callable
 from functools import partial
-from queue import Empty, SimpleQueue
 from typing import Any
 
 from laila.connection import attempts
@@ -48,14 +48,12 @@ from laila.pools.backend import MAYBE_CHANGED, is_transient
 from laila.pools.base import Pool
 from laila.system.runtime import deadlines, interrupts
 from laila.system.runtime.activity import Activity
-from laila.system.runtime.deadlines import Deadline
+from laila.system.runtime.deadlines import GRACE, Deadline
 
 WORKERS = 8
 """The most attempts that run on a pool at once, beside those that callers run themselves."""
 MAX_UNFINISHED = 16_384
 """A thread that may block waits before it makes more calls than this. An event loop never does."""
-GRACE = 2.0
-"""Seconds that the store gets to answer a call whose own timeout is shorter, or has just passed."""
 _TICK = 0.04
 _AWAKE = 0.5
 """Seconds for which the thread goes on ticking after a call."""
@@ -66,7 +64,8 @@ _MAX_SCANNED = 64
 _LARGE = 1 << 20
 """A write of more bytes is left to the server's own timeout, because its upload reports no progress."""
 
-_NEW, _WITH_CALLER = Stage.NEW, Stage.WITH_CALLER  # looking up members of an enum is slow
+_NEW = Stage.NEW  # looking up members of an enum is slow
+_WITH_CALLER = Stage.WITH_CALLER
 
 
 class _Habit(threading.local):
@@ -82,7 +81,8 @@ class Dispatcher:
         self._timeout = timeout
         self._habit = _Habit()
         self._new: dict[Call, None] = {}
-        self._inbox: SimpleQueue[Callable[[], object] | None] = SimpleQueue()
+        # The class is looked up only now, since gevent may replace it after laila was imported.
+        self._inbox: queue.SimpleQueue[Callable[[], object] | None] = queue.SimpleQueue()
         self._is_awake = False
         """Whether the thread will look at `_new` within a tick."""
         self._was_used = False
@@ -135,7 +135,7 @@ class Dispatcher:
     def _call_for(self, future: CallFuture, arguments: Any) -> Call:
         own = None
         if isinstance(future, VersionedFuture):
-            own = future.request.timeout
+            own = future.timeout
             if future.long_poll:
                 seconds = future.request.seconds
                 patience = self._timeout if seconds >= MAX_HOLD else min(self._timeout, GRACE)
@@ -209,6 +209,7 @@ class Dispatcher:
                 try:
                     value = attempts.run_on(pool, self.route.name, call)
                 except LailaError as error:
+                    interrupts.raise_signal_behind(error)
                     if is_transient(error):
                         call.error = error
                     else:
@@ -346,7 +347,7 @@ class Dispatcher:
         if self._new:  # its caller has seen the thread awake
             return self._work, 0.0
         if self._calls:
-            return self._work, max(_TICK, self._next_expiry - now)
+            return self._work, min(max(_TICK, self._next_expiry - now), MAX_HOLD)
         return None
 
     def _admit(self) -> None:
@@ -552,7 +553,7 @@ class Dispatcher:
         call.error = error
         now = time.monotonic()
         call.deadline.advance(call.progressed_at)
-        if self._has_ended or now >= call.deadline.ends or not may_repeat(error, writes=call.writes):
+        if self._has_ended or now + _TICK >= call.deadline.ends or not may_repeat(error, writes=call.writes):
             self._give_up(call, error)
             return
         if call.pauses is None:
@@ -589,6 +590,8 @@ class Dispatcher:
             return
         del self._calls[call]
         self._order.leave(call)
+        if call.followers and _is_silence(call.future._error):
+            self._next_expiry = 0.0  # theirs has probably come too
         ended = [call]
         while ended:
             call = ended.pop()
@@ -622,7 +625,9 @@ class Dispatcher:
                 self._inherit_progress(call, queue_moved_at)
             if call.future.done:
                 continue
-            if now < call.deadline.ends or self._ends_by_itself(call):
+            # One that has not begun is not begun for its last moment, which would only leave a write in doubt.
+            margin = _TICK if call.stage in (Stage.BEHIND, Stage.READY) else 0.0
+            if now + margin < call.deadline.ends or self._ends_by_itself(call):
                 self._next_expiry = min(self._next_expiry, max(call.deadline.ends, now + _TICK))
             else:
                 self._give_up(call, self._timeout_of(call))
@@ -638,9 +643,7 @@ class Dispatcher:
 
     def _timeout_of(self, call: Call) -> LailaError:
         waited = "its timeout" if call.has_own_timeout else f"{self._timeout:g} s"
-        if call.writes and call.stage in (Stage.SENT, Stage.WITH_WORKER):
-            return DeadlineExceeded(f"{call.future.what}: no answer within {waited}; it may have run")
-        if call.error is not None and not isinstance(call.error, PeerLost | Closed):
+        if call.error is not None and not call.may_have_run and not isinstance(call.error, PeerLost | Closed):
             return call.error
         return self.route.silence(call, waited)
 
@@ -682,18 +685,16 @@ class Dispatcher:
         self._inbox.put(None)
 
     def _closed_error(self, call: Call) -> Closed:
-        has_begun = call.writes and call.stage in (Stage.SENT, Stage.WITH_WORKER, _WITH_CALLER)
-        outcome = "it may have run" if has_begun else "it has not run"
-        return Closed(f"{call.future.what}: {self._end_reason} before its answer; {outcome}")
+        return Closed(f"{call.future.what}: {self._end_reason} before its answer; {call.outcome}")
 
 
-def _serve(inbox: SimpleQueue[Callable[[], Any] | None]) -> None:
+def _serve(inbox: queue.SimpleQueue[Callable[[], Any] | None]) -> None:
     """The dispatcher's thread. It refers to the dispatcher only while that has something to do."""
     planned: tuple[Callable[[], Any], float | None] | None = None
     while True:
         try:
             step = inbox.get(timeout=None if planned is None else planned[1])
-        except Empty:
+        except queue.Empty:
             assert planned is not None
             step = planned[0]
         if step is None:

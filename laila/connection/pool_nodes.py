@@ -155,11 +155,11 @@ class Node:
 
     @property
     def link(self) -> Link | None:
-        """The link for new calls, or None if the node has gone or is stopping."""
+        """The link for new calls, or None if the node has gone, is stopping, or may have given it up."""
         link = self.peer.link_for_calls
         if link is None or link.retired_as == "closing" or self.peer.instance != self.instance:
             return None
-        return link
+        return None if link.may_be_dead else link
 
     @property
     def name(self) -> str:
@@ -386,7 +386,9 @@ class PoolNodes:
         self._is_due = False
         if not self._closed and (self._owner() is None or self._network.stop_reason):
             self.close()
-            if self._owns_network:  # closing it waits for its links, which the timers' thread must not
+            # Stopping it waits for its links, which the timers' thread must not. At exit it is stopped already, and a
+            # thread that starts then can crash Python before 3.11.6.
+            if self._owns_network and not self._network.stop_reason:
                 threading.Thread(target=self._network.stop, name="laila-close", daemon=True).start()
         with self._changed:
             if self._closed:

@@ -19,7 +19,9 @@ from laila.coordination.table import ListedRow, StoredRow, Table, TableInfo
 from laila.errors import Closed, LailaError, OutcomeUnknown
 from laila.pools.backend import MAYBE_CHANGED, is_transient, may_have_run
 from laila.system.clock import SYSTEM, Clock
-from laila.system.runtime import interrupts
+from laila.system.runtime import deadlines, interrupts
+from laila.system.runtime.activity import stop_if_abandoned
+from laila.system.runtime.forks import notice_fork
 
 T = TypeVar("T")
 
@@ -195,18 +197,27 @@ class RetryingTable(Table):
                     raise Closed(
                         f"{self.location} was closed" + (f"; {MAYBE_CHANGED}" if doubts else "")
                     ) from None
-                if not (is_transient(error) and self._outage.allows_retry(began)):
+                if not (is_transient(error) and self._has_time(began)):
                     if doubts and not may_have_run(error):
                         raise OutcomeUnknown(f"{error}; {MAYBE_CHANGED}") from error
                     raise
             else:
                 self._outage.end()
+                deadlines.note_answer()
                 return result
             self._clock.sleep(next(pauses))
+
+    def _has_time(self, began: float) -> bool:
+        """Note a failure, and return whether the call may be repeated. A wait has a deadline of its own."""
+        is_allowed = self._outage.allows_retry(began)
+        deadline = deadlines.current()
+        return is_allowed if deadline is None else not deadline.has_passed
 
     def _once(self, call: Callable[[], T]) -> T:
         if self._closed:
             raise Closed("it was closed")
+        notice_fork()
+        stop_if_abandoned()
         outer = _calls.deferred
         deferred: list[Callable[[], None]] = []
         try:

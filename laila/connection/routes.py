@@ -11,7 +11,7 @@ from abc import ABC, abstractmethod
 
 from laila.connection.calls import Call
 from laila.connection.pool_nodes import Node, PoolNodes
-from laila.errors import Busy, LailaError, PeerLost, QuorumLost, StorageError
+from laila.errors import Busy, DeadlineExceeded, LailaError, PeerLost, QuorumLost, StorageError
 from laila.net.client_network import client_network
 from laila.net.limits import client_limits
 from laila.pools.backend import is_transient
@@ -38,7 +38,7 @@ class Route(ABC):
 
     @abstractmethod
     def silence(self, call: Call, waited: str) -> LailaError:
-        """Return the error for a call that has not run within its time."""
+        """Return the error for a call that has not been answered within its time."""
 
     def node(self) -> Node | None:
         """Return the node to which calls are sent, or None while there is none."""
@@ -83,9 +83,9 @@ class ServerRoute(Route):
 
     def silence(self, call: Call, waited: str) -> LailaError:
         return StorageError(
-            f"{call.future.what}: {self.name} has not answered within {waited}; it has not run{self._last_failure}",
+            f"{call.future.what}: {self.name} has not answered within {waited}; {call.outcome}{self._last_failure}",
             reason="ETIMEDOUT",
-            executed="no",
+            executed="maybe" if call.may_have_run else "no",
         )
 
 
@@ -162,6 +162,8 @@ class NodesRoute(Route):
     def silence(self, call: Call, waited: str) -> LailaError:
         what = call.future.what
         view = self.nodes.view
+        if call.may_have_run:
+            return DeadlineExceeded(f"{what}: no answer within {waited}; it may have run")
         if view.nodes and view.replicas is not None:
             problems = view.replicas.problems()
             details = "; ".join(f"{address}: {problem}" for address, problem in problems.items())
@@ -192,6 +194,7 @@ class NodesRoute(Route):
         self.network.abandon()
 
     def _open_replicated(self, client: Client) -> tuple[Client, Pool]:
+        client.follows_calls = True
         pool: Pool = ReplicatedPool(client)
         if self._application:
             pool = pool.only_application(self._application)

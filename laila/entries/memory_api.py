@@ -579,12 +579,14 @@ class MemoryApi(HtmlRepr, ABC):
         request: VersionedRequest,
         kind: type[VersionedFuture] = VersionedFuture,
         at_risk: Sequence[Entry] = (),
+        timeout: float | None = None,
     ) -> VersionedFuture:
         """Start a call that no `guarantee` block waits for, since a conflict within `update` is not a failure."""
         if pool is not None and (type(pool) is not str or not pool):
             self._check_pool(pool)
         future = kind(request, nickname)
         future.at_risk = at_risk
+        future.timeout = timeout
         try:
             self._call_versioned(future, pool)
         except LailaError as error:

@@ -50,6 +50,7 @@ from laila.pools.entries import Entry, removal, variable
 from laila.pools.ids import resolve_global_id, without_scope
 from laila.pools.operations import outcome_unknown
 from laila.system.runtime.exits import is_left_at_exit
+from laila.system.runtime.interrupts import raise_signal_behind
 from laila.system.runtime.timers import call_later
 
 # The bounds of the longest pause after a conflict, in seconds.
@@ -80,13 +81,15 @@ NOT_GIVEN = NotGiven.NOT_GIVEN
 class VersionedFuture(CallFuture):
     """The future of a conditional `memorize` or `forget`, or of a `remember` whose entry has its version."""
 
-    _unlisted = "accept answer_from end_operation request resumes"
-    __slots__ = ("_operation", "_outcome", "_version", "request", "resumes")
+    _unlisted = "accept answer_from end_operation request resumes timeout"
+    __slots__ = ("_operation", "_outcome", "_version", "request", "resumes", "timeout")
 
     def __init__(self, request: VersionedRequest, nickname: str | None = None) -> None:
         super().__init__(opcode_of(request), [request.key], False)
         self.request = request.checked()
         self.long_poll = request.do in WAITS
+        self.timeout: float | None = None
+        """The seconds that a connection gives this call, in place of its own timeout."""
         self.resumes = False
         """Whether a wait outlasts an outage. A connection sets it, because its address leads to the pool again."""
         self.entries = []  # `data` then copies the buffers, which may be a local pool's
@@ -155,7 +158,8 @@ class VersionedFuture(CallFuture):
         return result._at_version(self._version) if self.op is REMEMBER else result
 
 
-Send = Callable[[VersionedRequest], VersionedFuture]
+Send = Callable[..., VersionedFuture]
+"""Starts a `VersionedRequest`, and takes its `timeout`."""
 
 
 def run(steps: Steps[T]) -> T:
@@ -164,6 +168,9 @@ def run(steps: Steps[T]) -> T:
         try:
             while True:
                 next(steps).finish(None)
+        except LailaError as error:
+            raise_signal_behind(error)
+            raise
         except StopIteration as end:
             result: T = end.value
             return result
@@ -278,7 +285,7 @@ def updating(
 
 
 def _send_until(send: Send, deadline: float, request: VersionedRequest) -> VersionedFuture:
-    return send(request._replace(timeout=deadline - time.monotonic()))
+    return send(request, timeout=deadline - time.monotonic())
 
 
 def _attempting(

@@ -87,8 +87,6 @@ class VersionedRequest(NamedTuple):
     missing_ok: bool = False
     cursor: bytes = b""
     values: bool = True
-    timeout: float | None = None
-    """The seconds that a connection gives this call, in place of its own timeout. It is not sent."""
 
     @classmethod
     def write(

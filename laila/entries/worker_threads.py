@@ -8,19 +8,19 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import queue
 import threading
 import time
 import weakref
 from collections.abc import Callable
 from functools import partial
-from queue import Empty, SimpleQueue
 
 from laila.system.runtime import interrupts
 
 log = logging.getLogger("laila.peering")
 _CHECK_INTERVAL = 0.05
 
-_Calls = SimpleQueue[Callable[[], object] | None]
+_Calls = queue.SimpleQueue[Callable[[], object] | None]
 
 
 class _Progress:
@@ -58,7 +58,7 @@ class WorkerThreads:
         self._count = count
         self._name = name
         self._initializer = initializer
-        self._calls = _Calls()
+        self._calls: _Calls = queue.SimpleQueue()  # looked up now, since gevent replaces it
         self._progress = _Progress(must_finish)
         self._workers: list[threading.Thread] = []
         self._guard: threading.Thread | None = None
@@ -87,7 +87,7 @@ class WorkerThreads:
         progress = self._progress
         with progress.lock:
             progress.closed.set()
-            with contextlib.suppress(Empty):
+            with contextlib.suppress(queue.Empty):
                 while not done:
                     if self._calls.get_nowait() is not None:
                         progress.finished += 1

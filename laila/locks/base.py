@@ -345,8 +345,14 @@ class Lock:
         deadline = Deadline(timeout, None, self.service.clock)
         owner = current_owner()
         self._check_request(owner, purpose, deadline.timeout != 0)
-        hold = self._acquire(deadline, shared, purpose)
-        return None if hold is None else self._register(hold, owner)
+        hold = None
+        try:
+            hold = self._acquire(deadline, shared, purpose)
+            return None if hold is None else self._register(hold, owner)
+        except BaseException:  # such as Ctrl-C: the caller will never get this hold
+            if hold is not None:
+                hold.release()
+            raise
 
     def _acquire(self, deadline: Deadline, shared: bool, purpose: str) -> Hold | None:
         """Ask the service, and again during an outage for as long as its `max_outage` and the deadline allow."""
@@ -415,6 +421,7 @@ class Lock:
         """Raise when the request is not allowed. `blocks`: the caller's thread will wait."""
         if not isinstance(purpose, str):
             raise BadValue(f"the purpose of a hold must be a string, not {type(purpose).__name__}")
+        forks.notice_fork()
         self.service.require_open()
         holds = self._holds
         reentered = (self.name, owner) in holds

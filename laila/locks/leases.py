@@ -297,6 +297,11 @@ class LeasedRequests:
             self._pending[remove] = self._clock.boot() + lifetime + self._service.settings.timeout
         self._renewer.wake(RELEASE_RETRY_DELAY)
 
+    def rest(self) -> None:
+        """End the thread now if no request needs it, rather than at the next renewal."""
+        if self._idle():
+            self._renewer.wake(0.0)
+
     def close(self, on_drained: Callable[[], None] = lambda: None) -> None:
         """Wait for the waiters to leave their queues, stop renewing, and try the pending removals one last time.
 

@@ -16,14 +16,14 @@ from collections.abc import Callable, Generator, Iterable, Sequence
 from contextvars import ContextVar
 from typing import Any, Protocol, Self
 
-from laila.errors import DeadlineExceeded
+from laila.errors import DeadlineExceeded, LailaError
 from laila.net.waitable import Status as Status
 from laila.net.waitable import Waitable
 from laila.system.display import progress
 from laila.system.display.formatting import plain
 from laila.system.display.progress import Transfer
 from laila.system.display.prompt import Facts
-from laila.system.runtime.interrupts import is_from_signal_handler, note_interrupt
+from laila.system.runtime.interrupts import is_from_signal_handler, note_interrupt, raise_signal_behind
 
 _LONGEST_SLEEP = 2.0
 
@@ -115,7 +115,11 @@ class Future(Waitable):
         self._observed = True
         if self._error is not None:
             raise self._error
-        return self._to_result(self._value)
+        try:
+            return self._to_result(self._value)
+        except LailaError as error:
+            raise_signal_behind(error)
+            raise
 
     @property
     def data(self) -> Any:
@@ -126,7 +130,11 @@ class Future(Waitable):
             self._observed = True
             raise self._error
         if self._data is _PENDING:
-            self._data = self._to_data(self._value)
+            try:
+                self._data = self._to_data(self._value)
+            except LailaError as error:
+                raise_signal_behind(error)
+                raise
         return self._data
 
     @property

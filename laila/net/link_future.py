@@ -116,8 +116,9 @@ class RequestFuture(LinkFuture):
         self.op = op
 
     def __del__(self) -> None:
-        if self._error is not None and not self._observed:
-            _log_failure(self.what, self._error)
+        error = getattr(self, "_error", None)  # an exception may have ended `__init__`
+        if error is not None and not self._observed:
+            _log_failure(self.what, error)
 
     def reject(self, error: BaseException, callbacks: bool = True) -> None:
         _unread.add(weakref.ref(self, _unread.discard))

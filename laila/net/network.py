@@ -45,7 +45,7 @@ from laila.net.wire.messages import Hello
 from laila.system.display.prompt import Completable
 from laila.system.open_files import leaves_spare_descriptors
 from laila.system.runtime import interrupts
-from laila.system.runtime.forks import FORKED
+from laila.system.runtime.forks import FORKED, unlocked_in_child
 from laila.system.runtime.mutex import new_mutex
 from laila.trust.identity import Identity, principal_of
 from laila.trust.keyring import Role, Secret, keyring_of
@@ -90,6 +90,8 @@ class Network(Completable, Generic[Peer]):
         self.instance = secrets.token_hex(8)
         self.stop_reason = ""
         """Why no further calls may be made, from the moment at which `stop` begins."""
+        self.dialing = unlocked_in_child(new_mutex())
+        """Held by those who share dialers, while they look one up or give one up."""
         self._delegation = b""
         self._server = server
         self._budgets = Budgets(

@@ -30,7 +30,6 @@ _ADVICE = {
     errno.ENOTDIR: "choose a directory",
     errno.EEXIST: "choose a directory",
     errno.EISDIR: "choose a file",
-    errno.ENOENT: "create what the symbolic link points to, or choose another path",
 }
 
 
@@ -127,7 +126,7 @@ def _require_directory(path: Path, access: int) -> None:
     """Raise OSError unless this user has the access to a directory, or could create it."""
     path = path.absolute()
     if path.is_symlink() and not path.exists():
-        raise _error(errno.ENOENT)
+        raise OSError(errno.ENOENT, f"{path} is a symbolic link to nothing")
     if not path.exists():
         _require_directory(path.parent, os.W_OK)
     elif not path.is_dir():

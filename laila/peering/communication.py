@@ -85,8 +85,8 @@ class Communication(Network[Peer]):
     """
 
     _unlisted = (
-        "abandon act_for add_link advertised_address authenticated dialers forget_dialer forked hello_received "
-        "instance keep lost may_close opened paused reactor relay_spool resolver stop_reason"
+        "abandon act_for add_link advertised_address authenticated dialers dialing forget_dialer forked "
+        "hello_received instance keep lost may_close opened paused reactor relay_spool resolver stop_reason"
     )
 
     def __init__(
@@ -158,6 +158,7 @@ class Communication(Network[Peer]):
         )
 
     def add_connection(self, protocol: Listener) -> Listener:
+        """Start a listener and return it. Afterwards `protocol.port` is the bound port. Raises BadConfig."""
         super().add_connection(protocol)
         _listening[self.identity.node_id] = self
         return protocol
@@ -222,6 +223,7 @@ class Communication(Network[Peer]):
         return peer_id
 
     def stop(self, grace: float | None = None) -> None:
+        """Close the links after at most `grace` seconds for calls in flight, or with None once its own have ended."""
         if not self.forked:
             self._handler.long_polls.close()
         super().stop(grace)

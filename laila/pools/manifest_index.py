@@ -42,7 +42,6 @@ In this module, a manifest's own record is its *blueprint*, and an *item* is a k
 from __future__ import annotations
 
 import contextlib
-import os
 import threading
 import weakref
 from collections import Counter
@@ -114,6 +113,7 @@ from laila.pools.listing import (
 )
 from laila.pools.variable_index import check_id
 from laila.system.memory.buffers import same
+from laila.system.runtime.forks import in_child
 
 if TYPE_CHECKING:
     from laila.pools.base import Pool
@@ -131,7 +131,7 @@ _ShouldRemove = Callable[[str, Encoded], bool]
 """Whether to remove a key or a claim, given the record that is stored for it."""
 
 _mutexes: weakref.WeakKeyDictionary[Pool, threading.Lock] = weakref.WeakKeyDictionary()
-os.register_at_fork(after_in_child=_mutexes.clear)
+in_child(_mutexes.clear)
 
 
 def list_record(strings: Iterable[str]) -> Encoded:

@@ -42,7 +42,7 @@ from laila.pools.listing import candidates, entry_summaries, listed_name, summar
 from laila.system.clock import PAUSE_FACTOR, SYSTEM, Pace
 from laila.system.memory.buffers import uncounted
 from laila.system.runtime.activity import checkpoint
-from laila.system.runtime.forks import unlocked_in_child
+from laila.system.runtime.forks import in_child, unlocked_in_child
 from laila.system.runtime.mutex import new_mutex
 from laila.system.runtime.subscriptions import ANY_KEY
 from laila.system.runtime.timers import call_later
@@ -68,7 +68,7 @@ _SCAN_WITHOUT_RECHECK = 1.0
 
 _views: OrderedDict[tuple[str, ...], PrefixView] = OrderedDict()
 _views_lock = unlocked_in_child(new_mutex())
-os.register_at_fork(after_in_child=_views.clear)
+in_child(_views.clear)
 
 
 class _Cursor(NamedTuple):

@@ -19,6 +19,8 @@ from laila.locks.callers import in_thread
 from laila.system.clock import SYSTEM
 from laila.system.closable import Closable
 from laila.system.name_rules import check_name
+from laila.system.runtime import deadlines
+from laila.system.runtime.activity import Abandoned, Activity
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -206,12 +208,19 @@ class Store(Closable):
             timeout = math.inf
         if not isinstance(timeout, int | float) or not timeout >= 0:
             raise BadValue(f"a timeout must be a non-negative number of seconds, not {timeout!r}")
-        return self._watch(name, timeout)
+        return _outlasting_outages(self._watch(name, timeout), timeout)
 
     async def watch_async(self, name: str, *, timeout: float | None = None) -> AsyncIterator[Artifact]:
         """Yield the current version and then later ones, like `watch`."""
         watching = self.watch(name, timeout=timeout)
-        while (artifact := await in_thread(partial(next, watching, None))) is not None:
+        activity = Activity()  # so that a cancelled task leaves no thread that waits for ever
+
+        def following() -> Artifact | None:
+            with contextlib.suppress(Abandoned):
+                return activity.run(lambda: next(watching, None))
+            return None
+
+        while (artifact := await in_thread(following, cancel=activity.abandon)) is not None:
             yield artifact
 
     save_async = for_coroutines(save)
@@ -234,3 +243,8 @@ class Store(Closable):
     @abstractmethod
     def _watch(self, name: str, timeout: float) -> Iterator[Artifact]:
         """Yield the versions for `watch`."""
+
+
+def _outlasting_outages(versions: Iterator[Artifact], timeout: float) -> Iterator[Artifact]:
+    while (artifact := deadlines.of_wait(timeout).run(next, versions, None)) is not None:
+        yield artifact

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import queue
 import threading
 import time
 from collections import defaultdict
@@ -60,7 +61,7 @@ class Clock:
 
     def queue(self) -> SimpleQueue[Any]:
         """A new queue, whose `get` times out by this clock."""
-        return SimpleQueue()
+        return queue.SimpleQueue()  # gevent may have replaced it since the import
 
     def start(self, call: Callable[[], object], name: str) -> threading.Thread:
         """Start a daemon thread whose waits use this clock. A manual clock stands still while that thread works."""

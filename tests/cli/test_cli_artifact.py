@@ -138,7 +138,7 @@ def test_a_secret_from_any_source_is_used_to_verify_the_signer(path, identity, s
         monkeypatch.setenv("LAILA_CONFIG", str(path.with_name("node.toml")))
     else:
         for module in ("secret", "keyring"):
-            monkeypatch.setattr(f"laila.system.{module}.CONTAINER_SECRET", secret)
+            monkeypatch.setattr(f"laila.trust.{module}.CONTAINER_SECRET", secret)
     assert main(["artifact", "verify", str(path)]) == 1
     assert main(["artifact", "verify", str(path), "--any-signer"]) == 0
     certified = path.with_name("certified.maif")

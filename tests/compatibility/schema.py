@@ -29,12 +29,16 @@ _PACKAGES = [
     "artifacts",
     "backup",
     "coordination",
+    "entries",
     "locks",
+    "net",
     "peering",
     "pools",
     "replication",
+    "servers",
     "stores",
     "system",
+    "trust",
 ]
 
 

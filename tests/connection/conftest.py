@@ -1,5 +1,58 @@
-"""Real nodes for the tests of this directory."""
+"""Real nodes and servers for the tests of this directory."""
 
+import signal
+from collections.abc import Callable
+from contextlib import closing, contextmanager
+from dataclasses import dataclass
+
+import psutil
+import pytest
+
+import laila
+from tests.locks.servers import DurablePostgresServer, started
 from tests.node.conftest import cluster, nodes
+from tests.node.replicated_nodes import configure, start
+from tests.support.running_nodes import Nodes
 
 __all__ = ["cluster", "nodes"]
+
+
+@dataclass
+class Store:
+    """What an address leads to. `pids` returns the ids of its processes, which this test has started."""
+
+    address: str
+    secret: str
+    pids: Callable[[], list[int]]
+
+    def connect(self, timeout=60):
+        return laila.connect(self.address, secret=self.secret, timeout=timeout)
+
+    @contextmanager
+    def paused(self):
+        processes = list(map(psutil.Process, self.pids()))
+        try:
+            for process in processes:
+                process.send_signal(signal.SIGSTOP)
+            yield
+        finally:
+            for process in processes:
+                process.send_signal(signal.SIGCONT)
+
+
+@pytest.fixture(scope="module", params=["replicas", "node", "postgres"])
+def store(request, tmp_path_factory):
+    """Each way on which a connection's calls can go."""
+    with closing(Nodes(tmp_path_factory.mktemp("store"))) as group:
+        if request.param == "postgres":
+            with closing(started(DurablePostgresServer)) as server:
+                main = psutil.Process(server.process.pid)
+                yield Store(
+                    f"{server.url}?application=shop",
+                    group.secret,
+                    lambda: [process.pid for process in (main, *main.children())],
+                )
+            return
+        running = start(configure(group) if request.param == "replicas" else [group.node("n1")])
+        pids = [node.process.pid for node in running]
+        yield Store(f"laila://{running[0].address}/alpha/shop", group.secret, lambda: pids)

@@ -121,7 +121,7 @@ def test_a_call_waits_for_a_deferred_one_on_its_key_that_is_running() -> None:
 @pytest.mark.real
 def test_a_deferred_call_is_not_lost_at_exit() -> None:
     program = (
-        "from laila.peering.verbs import keyed_executor\n"
+        "from laila.entries import keyed_executor\n"
         "keyed_executor.Watchdog.feed = lambda *_: None\n"
         "executor = keyed_executor.KeyedExecutor(1, 'test')\n"
         "executor.run_deferred()\n"

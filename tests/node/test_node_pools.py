@@ -165,10 +165,10 @@ def test_a_node_with_a_pool_in_a_server_that_comes_and_goes(nodes: Nodes, server
         entry = constant({"a": [1, 2]})
         peer.memorize(entry, pool_nickname="kept").wait(60)
         assert peer.remember(entry.global_id, pool_nickname="kept").data == {"a": [1, 2]}
-    wait_until(lambda: node.status()["pools"][0]["count"] == 2, "the entry and the pool's id to be counted")
+    wait_until(lambda: node.status()["pools"][0]["count"] == 1, "the entry to be counted")
     status = node.status()
     assert [(pool["name"], pool["kind"], pool["durable"], pool["count"]) for pool in status["pools"]] == [
-        ("kept", "redis", False, 2),
+        ("kept", "redis", False, 1),
     ]
     server.signal(signal.SIGSTOP)
     assert node.get("/metrics").status == 200

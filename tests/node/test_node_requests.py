@@ -15,7 +15,8 @@ from hypothesis import Phase, given, settings
 from laila import Policy, ReplicatedPool, constant
 from laila.entries.call_future import CallFuture
 from laila.errors import DeadlineExceeded, LailaError, RemoteError
-from laila.net.wire.messages import pack_call
+from laila.net.link_future import RequestFuture
+from laila.net.wire.messages import Opcode, pack_call
 from laila.peering.peer import Peer
 from laila.replication.commands import MAX_INLINE_VALUE
 from laila.trust.authorities import credential
@@ -28,6 +29,7 @@ from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.real
 LARGE = bytes(2 * MAX_INLINE_VALUE)
+QUESTIONS = (Opcode.INVOKE, Opcode.PEERS, Opcode.POOLS)
 
 
 def generated_calls(known: Vocabulary) -> list[Call]:
@@ -58,7 +60,7 @@ def send_to_all(generated: list[Call], cluster: list[Running], guest: Policy, se
     for call, node in itertools.product(generated, cluster):
         if node not in peers:
             peers[node] = guest.peers[guest.add_peer(node.address, secret)]
-        future = CallFuture(call.op, (), True)
+        future = RequestFuture(call.op) if call.op in QUESTIONS else CallFuture(call.op, (), True)
         try:
             peers[node].link.submit(pack_call(call.op, call.name, call.arguments), call.buffers, future, 60.0)
             future.wait(0.05)

@@ -106,4 +106,4 @@ def misstate(monkeypatch: pytest.MonkeyPatch, liar: str, **fields: Any) -> None:
     def hello(**own: Any) -> Hello:
         return Hello(**(own | fields if own["name"] == liar else own))
 
-    monkeypatch.setattr("laila.peering.communication.Hello", hello)
+    monkeypatch.setattr("laila.net.network.Hello", hello)

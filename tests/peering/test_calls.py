@@ -20,7 +20,6 @@ import pytest
 import laila
 from laila.codec import Buffer
 from laila.entries.call_future import CallFuture
-from laila.entries.keyed_executor import _OrderedCall
 from laila.errors import (
     BadConfig,
     BadValue,
@@ -35,7 +34,7 @@ from laila.macros.defaults import DefaultPolicy
 from laila.net.futures import Future
 from laila.net.limits import Limits
 from laila.net.transport import multiplexer
-from laila.net.transport.call_order import EntryOrder, PendingCall
+from laila.net.transport.call_order import EntryOrder, OrderedCall, PendingCall
 from laila.net.transport.reactor import Reactor
 from laila.net.wire.messages import Opcode, pack
 from laila.peering.peer import Peer
@@ -232,7 +231,7 @@ def test_a_fork_while_another_thread_orders_its_calls(peer: Peer) -> None:
     """Its lock stays locked in the child, which must not wait for it."""
     link = peer.link
     assert link is not None
-    large = _OrderedCall((), link._order, CallFuture(Opcode.KEYS, (), True), print, True)
+    large = OrderedCall((), link._order, CallFuture(Opcode.KEYS, (), True), print, True)
     with link._order._lock:
         link.pending[0] = (large, time.monotonic() + 60)
         pid = os.fork()

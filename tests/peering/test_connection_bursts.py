@@ -47,9 +47,7 @@ def test_a_dropped_handshake_is_repeated_until_the_timeout(monkeypatch: pytest.M
     """A very busy node drops some, because it takes them for idle strangers."""
     drops = iter(range(12))
     monkeypatch.setattr("laila.net.dialer.MAX_DOUBLINGS", 0)
-    monkeypatch.setattr(
-        "laila.peering.communication.leaves_spare_descriptors", lambda _: next(drops, None) is None
-    )
+    monkeypatch.setattr("laila.net.network.leaves_spare_descriptors", lambda _: next(drops, None) is None)
     with node("hub") as (hub, port), DefaultPolicy(limits=FAST) as guest:
         assert (
             guest.communication.add_tcpip_peer("127.0.0.1", port.port, SECRET, timeout=600) == hub.global_id

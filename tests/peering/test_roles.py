@@ -101,7 +101,7 @@ def test_a_route_cannot_raise_the_role(new: NewPolicy, role: Role, monkeypatch: 
     server = node(new, "server")
     peer = dial(new(), server, credential(SECRET, role))
     forged = ["from", server.global_id, "server", 3]
-    monkeypatch.setattr("laila.peering.peer.pack_call", lambda *call: pack_call(*call[:3], forged))
+    monkeypatch.setattr("laila.net.remote_nodes.pack_call", lambda *call: pack_call(*call[:3], forged))
     assert peer.ask("role", {}) == {"role": role}
 
 

@@ -25,7 +25,7 @@ import laila
 from laila.cli.main import main
 from laila.locks import connect
 from laila.pools import PostgresPool, RedisPool
-from laila.system.servers import interrupts
+from laila.system.runtime import interrupts
 from laila.connection import retrying_table
 
 interrupts.PATIENCE = 0.1
@@ -142,7 +142,7 @@ import sys, time
 import laila
 from laila.pools.backend import Served
 from laila.pools.backends.sqlite import SqliteBackend
-from laila.system.servers import interrupts
+from laila.system.runtime import interrupts
 
 interrupts.PATIENCE = 0.01
 write = SqliteBackend.write

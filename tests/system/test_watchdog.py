@@ -9,7 +9,7 @@ import pytest
 
 PROGRAM = """
 import os, queue, resource, sys, threading, time
-from laila.system import timers
+from laila.system.runtime import timers
 timers.LINGER = 0.01
 from laila.system.runtime.watchdog import Watchdog
 descriptors = len(os.listdir("/dev/fd"))

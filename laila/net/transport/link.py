@@ -11,6 +11,7 @@ lookups and calls.
 from __future__ import annotations
 
 import contextlib
+import math
 import socket
 import ssl
 import time
@@ -67,7 +68,7 @@ class Link(Multiplexer):
         "_counted",
         "_owner",
         "_pinged_at",
-        "_ticks",
+        "_thawed_at", "_ticked_at", "_ticks",
         "credentials",
         "error",
         "reason",
@@ -103,6 +104,9 @@ class Link(Multiplexer):
         """When a tick last saw that the handshake is not held up by the dialed node."""
         self._pinged_at: float | None = None
         """When the silent peer was pinged."""
+        self._ticked_at = time.monotonic()
+        self._thawed_at = -math.inf
+        """When this process went on after a freeze, until a later ping is answered."""
         self._ticks = 0
         self._counted = 0, 0, 0
         """At the last tick: the bytes that were received, those of bodies among them, and the bytes that were sent."""
@@ -129,6 +133,8 @@ class Link(Multiplexer):
         if type(event) is wire.Pong:
             with contextlib.suppress(ValueError):
                 self.round_trips.answered(float(event.token), time.monotonic())
+                if float(event.token) >= self._thawed_at:
+                    self._thawed_at = -math.inf
         elif type(event) is wire.SecretProofs:
             self.credentials.received = event.proofs
         elif type(event) is wire.Goodbye:
@@ -230,6 +236,7 @@ class Link(Multiplexer):
         if self.state is LinkState.CLOSED:
             return
         if self.state is not LinkState.OPEN:
+            self._ticked_at = now
             # A dialer may have waited in the queue of a busy port, or for its own busy process. To give up just after
             # its turn has come would waste the work of both sides.
             if self.dialed and ((self.bytes_in and not self._answered_at) or self.is_own_turn):
@@ -245,11 +252,23 @@ class Link(Multiplexer):
         self.check_outbox()
         if self.closed:
             return
+        if self._was_frozen(now):
+            self._thawed_at = now
+            self.ping(now)
+        self._ticked_at = now
         self._check_liveness(now)
         self.check_progress(now)
         self._confirm_receipt()
         if self.retired_as:
             self.close_when_idle()
+
+    @property
+    def may_be_dead(self) -> bool:
+        """Whether this process was frozen for so long that the peer may have given up, and has not answered since."""
+        return self._thawed_at > -math.inf or self._was_frozen(time.monotonic())
+
+    def _was_frozen(self, now: float) -> bool:
+        return now - self._ticked_at > self.limits.dead_after - self.limits.ping_interval
 
     def _check_liveness(self, now: float) -> None:
         """Ping a silent peer, and consider it dead if it does not answer.

@@ -8,13 +8,14 @@ from __future__ import annotations
 
 import contextlib
 import os
+import threading
 from collections.abc import Iterator
 from functools import partial
 from typing import TYPE_CHECKING
 
 from laila.artifacts import Artifact, TrustSet, create_maif
 from laila.artifacts.signing import agent_id_of
-from laila.connection.opening import Storage, directory_of, identity_for, open_table, secret_for
+from laila.connection.opening import Storage, TableSource, directory_of, identity_for, open_table, secret_for
 from laila.errors import ArtifactNotFound, BadValue, Closed
 from laila.net.limits import GIB
 from laila.stores.base import Store
@@ -25,6 +26,9 @@ from laila.stores.shared.publisher import some_signers
 from laila.stores.shared.store_directory import StoreDirectory
 from laila.system.files.durable_files import cache_home
 from laila.system.files.paths import local_path
+from laila.system.runtime.activity import stop_if_abandoned
+from laila.system.runtime.backoff import doubling
+from laila.system.runtime.forks import unlocked_in_child
 from laila.trust.keyring import Secret
 
 if TYPE_CHECKING:
@@ -74,8 +78,6 @@ class SharedArtifactStore(Store):
         BadConfig: The secret cannot be read, or an address is not valid.
     """
 
-    _engine: OnVolume | OnPool
-
     def __init__(
         self,
         shared_path: Storage,
@@ -92,6 +94,9 @@ class SharedArtifactStore(Store):
         if not isinstance(cache_bytes, int) or cache_bytes < 0:
             raise BadValue(f"cache_bytes must be a non-negative integer, not {cache_bytes!r}")
         home = local_path(local_cache, "local_cache").absolute() if local_cache is not None else cache_home()
+        self._opened: OnVolume | OnPool | None = None
+        self._mutex = unlocked_in_child(threading.RLock())
+        self._closed = False
         if (path := directory_of(shared_path, locks)) is not None:
             directory = StoreDirectory(path, home)
             keys = StoreKeys(
@@ -102,20 +107,52 @@ class SharedArtifactStore(Store):
                 partial(some_signers, directory),
                 directory.argument,
             )
-            self._engine = OnVolume(directory, keys, home, cache_bytes, timeout, node, locks)
-        else:
+            self._opened = OnVolume(directory, keys, home, cache_bytes, timeout, node, locks)
+            return
+
+        def open_pool() -> OnPool:
             from laila.stores import rows  # a store on a directory needs no pools
             from laila.stores.shared import on_pool
 
             with contextlib.ExitStack() as undo:
-                secret = secret_for(shared_path, secret)
-                table = undo.enter_context(open_table(shared_path, secret))
-                keys = rows.store_keys(table, identity or identity_for(shared_path), trust, secret)
-                self._engine = on_pool.OnPool(table, keys, home, cache_bytes, timeout, node)
+                keyring = secret_for(shared_path, secret)
+                table = undo.enter_context(open_table(shared_path, keyring))
+                keys = rows.store_keys(table, identity or identity_for(shared_path), trust, keyring)
+                engine = on_pool.OnPool(table, keys, home, cache_bytes, timeout, node)
                 undo.pop_all()
-        self.shared_path = self._engine.location
-        self.local_cache = str(self._engine.cache.directory)
-        self._closed = False
+            return engine
+
+        self._open_pool = open_pool
+        self._source = shared_path
+        if not isinstance(shared_path, TableSource):  # a connection contacts nothing until the first call
+            self._opened = open_pool()
+
+    @property
+    def _engine(self) -> OnVolume | OnPool:  # type: ignore[override]
+        if self._opened is None:
+            engine = self._open_pool()  # it may wait for the nodes, so the mutex is not held
+            with self._mutex:
+                if self._opened is None and not self._closed:
+                    self._opened = engine
+            if self._opened is not engine:
+                engine.close()
+        if self._opened is None:
+            raise Closed("the store was closed; open it again")
+        return self._opened
+
+    @property
+    def shared_path(self) -> str:
+        """The directory, or the address of the pool."""
+        return self._engine.location
+
+    @property
+    def local_cache(self) -> str:
+        """The directory of this machine's copies."""
+        return str(self._engine.cache.directory)
+
+    @property
+    def _where(self) -> str:
+        return str(self._source.address) if self._opened is None else self._opened.location  # type: ignore[union-attr]
 
     # -- the interface of the public MAIF library --------------------------------------------------------
 
@@ -210,12 +247,13 @@ class SharedArtifactStore(Store):
 
     def close(self) -> None:
         """Release all locks and file descriptors. Loaded artifacts remain usable. Calling this again does nothing."""
-        if not self._closed:
-            self._closed = True
-            self._engine.close()
+        with self._mutex:
+            was_closed, self._closed = self._closed, True
+        if not was_closed and self._opened is not None:
+            self._opened.close()
 
     def __repr__(self) -> str:
-        return f"<SharedArtifactStore {self.shared_path!r}{' closed' if self._closed else ''}>"
+        return f"<SharedArtifactStore {self._where!r}{' closed' if self._closed else ''}>"
 
     def _check(self, name: str) -> None:
         super()._check(name)
@@ -224,25 +262,25 @@ class SharedArtifactStore(Store):
 
     def _watch(self, name: str, timeout: float) -> Iterator[Artifact]:
         yielded = None
-        pause = _FIRST_POLL
+        pauses = doubling(_FIRST_POLL, _MAX_POLL)
         deadline = self._clock.now() + timeout
         while True:
             self._check(name)
+            stop_if_abandoned()
             # A table tells of a change. A volume does not, if the writer is on another machine.
             wait = None if isinstance(self._engine, OnVolume) else self._engine.next_change(name)
             artifact = self._load_unless(name, yielded)
             if artifact is not None:
                 yielded = artifact.digest
                 yield artifact
-                pause = _FIRST_POLL
+                pauses = doubling(_FIRST_POLL, _MAX_POLL)
                 deadline = self._clock.now() + timeout
             elif (left := deadline - self._clock.now()) <= 0:
                 return
             elif wait is not None:
                 wait(left)
             else:
-                self._clock.sleep(min(pause, left))
-                pause = min(2 * pause, _MAX_POLL)
+                self._clock.sleep(min(next(pauses), left))
 
     def _load_unless(self, name: str, digest: str | None) -> Artifact | None:
         """Return the latest version, or None if there is none or it has this digest."""
@@ -253,4 +291,4 @@ class SharedArtifactStore(Store):
 
     def _require_open(self) -> None:
         if self._closed:
-            raise Closed(f"the store {self.shared_path} was closed; open it again")
+            raise Closed(f"the store {self._where} was closed; open it again")

@@ -21,6 +21,7 @@ from importlib import import_module
 from typing import Any, NamedTuple, Protocol
 
 from laila.system.display.formatting import size, span
+from laila.system.runtime.forks import in_child
 
 DELAY = 1.0
 """Seconds of a wait before its progress is shown."""
@@ -228,8 +229,7 @@ def _forked() -> None:
     display._reset()
 
 
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_forked)
+in_child(_forked)
 
 
 def wait(call: Call, wait_until: Callable[[float | None], bool], deadline: float | None) -> None:

@@ -16,6 +16,8 @@ import threading
 import weakref
 from collections.abc import Callable
 
+from laila.system.runtime.forks import in_child
+
 OPEN_FLAGS = os.O_SYNC
 """Add these when opening the file: with them it does not share a handle with the `flock` of another program."""
 
@@ -100,4 +102,4 @@ def _leave_to_parent() -> None:
     _files.clear()
 
 
-os.register_at_fork(after_in_child=_leave_to_parent)
+in_child(_leave_to_parent)

@@ -52,6 +52,7 @@ from laila.system.files.durable_files import (
     refuse_links,
 )
 from laila.system.files.revalidation import MISSING, SMB, refresh_listing, revalidate
+from laila.system.runtime.forks import in_child
 
 EVIDENCE_LIFETIME = 24 * 3600.0
 """Seconds for which the files in `revoked` are kept."""
@@ -493,7 +494,7 @@ class _Guard:
 
 
 _guards: list[_Guard] = []
-os.register_at_fork(after_in_child=_guards.clear)
+in_child(_guards.clear)
 
 
 @contextlib.contextmanager

@@ -14,6 +14,8 @@ from typing import TypeVar
 
 T = TypeVar("T")
 
+GRACE = 2.0
+"""Seconds that a store gets to answer a call whose own timeout is shorter, or has just passed."""
 _LAST_CHANCE = 0.5
 """Seconds that a request gets even if its call has used up its time without asking the store."""
 
@@ -38,6 +40,10 @@ class Deadline:
         """The monotonic time."""
         return max(self._first_end, self.progressed_at + self.patience)
 
+    @property
+    def has_passed(self) -> bool:
+        return time.monotonic() >= self.ends
+
     def advance(self, at: float) -> None:
         """Note progress at this monotonic time."""
         if at > self.progressed_at:
@@ -55,3 +61,14 @@ class Deadline:
         context = copy_context()
         context.run(_current.set, self)
         return context.run(work, *arguments)
+
+
+def of_wait(seconds: float) -> Deadline:
+    """Return the deadline of a wait that outlasts any outage within these seconds, and ends soon after them."""
+    return Deadline(seconds + GRACE, GRACE)
+
+
+def note_answer() -> None:
+    """Note that the store has answered a request of the current call."""
+    if (deadline := _current.get()) is not None:
+        deadline.advance(time.monotonic())

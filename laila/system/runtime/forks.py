@@ -1,4 +1,8 @@
-"""Connections after a fork: a child must neither use nor close those of its parent."""
+"""Connections after a fork: a child must neither use nor close those of its parent.
+
+A server that forks in C, such as uWSGI, runs none of Python's hooks. So the entrances of a connection also compare the
+process id, and run laila's hooks late.
+"""
 
 from __future__ import annotations
 
@@ -6,6 +10,7 @@ import contextlib
 import os
 import threading
 import weakref
+from collections.abc import Callable
 from typing import Any, Generic, Protocol, TypeVar
 
 from laila.errors import Closed
@@ -22,6 +27,35 @@ connected: weakref.WeakSet[Any] = weakref.WeakSet()
 inherited: list[object] = []
 """Connections of the parent process: kept, so that the garbage collector does not close them."""
 _locks: weakref.WeakSet[Any] = weakref.WeakSet()
+_hooks: list[Callable[[], object]] = []
+_pid = os.getpid()
+"""The process whose hooks have run."""
+_noticing: dict[int, threading.RLock] = {}
+_noticed: dict[int, bool] = {}
+
+
+def in_child(hook: Callable[[], object]) -> None:
+    """Run a function in each forked child, before it uses laila."""
+    _hooks.append(hook)
+
+
+def notice_fork() -> None:
+    """Run the hooks if this process is a child that has not run them yet."""
+    global _pid
+    pid = os.getpid()
+    if pid == _pid:
+        return
+    with _noticing.setdefault(pid, threading.RLock()):  # a lock of the parent might be taken
+        if pid == _pid or _noticed.get(pid):
+            return
+        _noticed[pid] = True  # a hook may come here again
+        try:
+            with contextlib.ExitStack() as calls:  # makes every call, even after one of them raised
+                for hook in reversed(_hooks):
+                    calls.callback(hook)
+        finally:
+            _pid = pid
+            _noticed.clear()
 
 
 def unlocked_in_child(lock: Lock) -> Lock:
@@ -47,7 +81,7 @@ class PerProcess(Generic[Resource]):
 
     def __init__(self, open: _Opener[Resource]) -> None:
         self._open = open
-        self._lock = unlocked_in_child(threading.RLock())
+        self._locks: dict[int, threading.RLock] = {}
         self._creator = os.getpid()
         self._opened: tuple[int, Resource] | None = None
         self.closed = False
@@ -57,7 +91,8 @@ class PerProcess(Generic[Resource]):
         opened = self._opened
         if opened is not None and opened[0] == os.getpid():
             return opened[1]
-        with self._lock:
+        notice_fork()
+        with self._lock():
             if self._opened is None or self._opened[0] != os.getpid():
                 if self.closed:
                     raise Closed("this connection was closed; connect again")
@@ -66,6 +101,10 @@ class PerProcess(Generic[Resource]):
                 self._opened = os.getpid(), self._open(is_forked=os.getpid() != self._creator)
             return self._opened[1]
 
+    def _lock(self) -> threading.RLock:
+        """Return this process's lock. It is made only now, since a server may patch `threading` after it has forked."""
+        return self._locks.setdefault(os.getpid(), threading.RLock())
+
     @property
     def opened(self) -> Resource | None:
         """The resource, if this process has opened one."""
@@ -73,7 +112,7 @@ class PerProcess(Generic[Resource]):
         return opened[1] if opened is not None and opened[0] == os.getpid() else None
 
     def close(self) -> None:
-        with self._lock:
+        with self._lock():
             self.closed = True
         if (resource := self.opened) is not None:
             resource.close()
@@ -87,4 +126,5 @@ def _after_fork() -> None:
             calls.callback(owner.leave_to_parent)
 
 
-os.register_at_fork(after_in_child=_after_fork)
+in_child(_after_fork)
+os.register_at_fork(after_in_child=notice_fork)

@@ -78,6 +78,15 @@ def is_from_signal_handler(error: BaseException) -> bool:
     return any(frame.f_code in functions for frame, _ in traceback.walk_tb(error.__traceback__))
 
 
+def raise_signal_behind(error: BaseException) -> None:
+    """Raise the exception of a signal handler, if an error says that it was the cause. It is no sign of damage."""
+    cause = error.__cause__
+    while cause is not None:
+        if is_from_signal_handler(cause):
+            raise cause from None
+        cause = cause.__cause__
+
+
 def note_interrupt() -> None:
     """Record that Ctrl-C has ended a call. The program may catch it before it closes anything."""
     global _interrupted_at

@@ -12,6 +12,7 @@ from functools import partial
 from laila.errors import Busy
 from laila.system.clock import SYSTEM, Clock
 from laila.system.runtime import forks
+from laila.system.runtime.green_threads import threads_are_green
 
 LINGER = 1.0
 """Seconds for which the thread waits for another timer before it ends."""
@@ -33,10 +34,13 @@ class Timers:
         self._due: list[tuple[float, int]] = []
         self._calls: dict[int, Callable[[], object]] = {}
         self._running = False
+        self._is_green = threads_are_green()
 
     def call_later(self, seconds: float, call: Callable[[], object]) -> Callable[[], None]:
         """Schedule a call, and return the function that cancels it. Raises Busy if no thread can be started."""
         number = next(self._numbers)
+        if not self._running and self._is_green != threads_are_green():
+            self.leave_to_parent()  # a lock from before gevent's patch would not tell its greenlets apart
         with self._changed:
             if not self._running:
                 try:

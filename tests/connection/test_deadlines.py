@@ -1,0 +1,105 @@
+"""A call has one deadline, counted from the call, whatever it queues behind.
+
+The bounds are wide: they tell one timeout from the sum of several, also on a busy machine.
+"""
+
+import asyncio
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from laila import constant
+from laila.errors import LailaError
+
+pytestmark = pytest.mark.real
+
+
+def seconds_to_fail(call):
+    began = time.monotonic()
+    with pytest.raises(LailaError):
+        call()
+    return time.monotonic() - began
+
+
+def warm(connection):
+    """Make the first calls, which a busy machine may not answer within the short timeouts of this file."""
+    return connection.update("entry", lambda count: count + 1, default=0, timeout=60).data
+
+
+def test_queued_calls_fail_together(store):
+    with store.connect(timeout=2) as connection:
+        warm(connection)
+        with store.paused():
+            began = time.monotonic()
+            calls = [connection.memorize(constant(number, nickname="queued")) for number in range(20)]
+            calls += [connection.remember(f"other-{number}") for number in range(200)]
+            assert all(isinstance(call.exception, LailaError) for call in calls)
+            assert 1.9 <= time.monotonic() - began < 9
+            assert {call.exception.executed for call in calls[1:20]} == {"no"}
+        warm(connection)
+
+
+def test_a_shorter_timeout_of_a_call_counts(store):
+    with store.connect(timeout=600) as connection, ThreadPoolExecutor(2) as threads:
+        warm(connection)
+        with store.paused():
+            calls = (
+                lambda: connection.update("entry", abs, timeout=0.5),
+                lambda: connection.wait_for("x", timeout=0.5),
+            )
+            assert max(threads.map(seconds_to_fail, calls)) < 9
+
+
+def test_calls_with_a_longer_timeout_outlast_an_outage(store):
+    with store.connect() as writer, store.connect(timeout=1) as connection, ThreadPoolExecutor(4) as threads:
+        before = warm(connection)
+        writer.artifacts.create("plan", "first")
+        plans = connection.artifacts.watch("plan", timeout=120)
+        next(plans)
+        agent = connection.agent()
+        with store.paused():
+            update = threads.submit(connection.update, "entry", lambda count: count + 1, timeout=120)
+            entry = threads.submit(connection.wait_for, "late", timeout=120)
+            result = threads.submit(agent.wait_result, "task", 120)
+            plan = threads.submit(next, plans)
+            for _ in range(3):
+                seconds_to_fail(connection.exists("entry").wait)
+        writer.memorize(constant(1, nickname="late")).wait()
+        writer.artifacts.add("plan", "second")
+        with writer.agent("worker") as worker:
+            worker.run(lambda task: {"ok": True}, ["task"])
+        assert update.result().data == before + 1
+        assert (entry.result().data, result.result()["result"], plan.result().sequence) == (
+            1,
+            {"ok": True},
+            2,
+        )
+
+
+def test_a_long_queue_that_moves_is_not_late(store):
+    with store.connect(timeout=2) as connection:
+        warm(connection)
+        count = 500
+        began = time.monotonic()
+        while time.monotonic() < began + 3:  # until the last has waited for longer than the timeout
+            began = time.monotonic()
+            count *= 2
+            writes = [connection.memorize(constant(number, nickname="busy")) for number in range(count)]
+            assert [write.exception for write in writes] == [None] * count
+        assert connection.remember("busy").data == count - 1
+
+
+def test_an_outage_does_not_stop_an_event_loop(store):
+    async def main():
+        calls = [connection.remember(f"entry-{number}") for number in range(2000)]
+        for call in (*calls[-2:], connection.artifacts.load_async("plan")):
+            with pytest.raises(TimeoutError):
+                await asyncio.wait_for(call, 0.05)
+        return calls
+
+    with store.connect(timeout=600) as connection:
+        warm(connection)
+        with store.paused():
+            calls = asyncio.run(main())  # only the end of the outage would let a blocked loop go on
+        assert all(isinstance(call.exception, KeyError) for call in calls)

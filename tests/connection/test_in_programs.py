@@ -1,0 +1,143 @@
+"""A connection as the global of an ordinary program, with many threads, many locks, and an exit."""
+
+import os
+import signal
+import subprocess
+import sys
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import psutil
+import pytest
+
+import laila
+from laila import constant
+from laila.errors import Closed, LimitExceeded, LockReentered
+from tests.support.lossy_proxy import LossyProxy
+from tests.support.waiting import wait_until
+
+pytestmark = pytest.mark.real
+
+
+def start_program(store, text, tmp_path):
+    (tmp_path / "secret").touch(0o600)
+    (tmp_path / "secret").write_text(store.secret)
+    variables = {"LAILA_STORE": store.address, "LAILA_SECRET_FILE": str(tmp_path / "secret")}
+    pipes = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
+    return subprocess.Popen([sys.executable, "-c", text], env=os.environ | variables, text=True, **pipes)
+
+
+def test_the_threads_of_a_process_update_without_conflicts(store, monkeypatch):
+    monkeypatch.setattr("laila.entries.turns.PATIENCE", 60.0)
+    attempts = []
+
+    def add(count):
+        attempts.append(count)
+        return count + 1
+
+    with store.connect() as connection, ThreadPoolExecutor(16) as threads:
+        list(threads.map(lambda _: connection.update("visits", add, default=0), range(96)))
+    assert attempts == list(range(96))
+
+
+def test_an_update_within_an_update_waits_only_briefly(store):
+    def outer(count):
+        if count == 0:
+            connection.update("nested", lambda _: 10, default=0)
+        return count + 1
+
+    with store.connect() as connection:
+        assert connection.update("nested", outer, default=0).data == 11
+
+
+def test_keys_shows_the_earlier_writes_of_the_program(store):
+    with store.connect() as connection:
+        for number in range(50):
+            connection.memorize(constant(number, nickname=f"listed/{number}"))
+        assert len(connection.keys(prefix="listed/").data) == 50
+
+
+def test_a_lock_is_the_same_whatever_its_ttl(store):
+    with store.connect() as connection, connection.lock("job", ttl=20) as hold:
+        assert connection.lock("job", ttl=40).held is hold
+        with pytest.raises(LockReentered):
+            connection.lock("job", ttl=40).acquire(5)
+
+
+def test_locks_with_many_ttls_take_few_connections_and_threads(store):
+    process = psutil.Process()
+    with store.connect() as connection:
+        connection.lock("sized").acquire().release()
+        descriptors, threads = process.num_fds(), threading.active_count()
+        for ttl in range(600, 680):
+            with connection.lock("sized", ttl=ttl) as hold:
+                assert ttl / 2 < hold.remaining <= ttl
+        assert process.num_fds() < descriptors + 20
+        wait_until(lambda: threading.active_count() < threads + 30, "the idle threads to end")
+
+
+def test_a_closed_connection_says_so_to_its_waits(store):
+    with ThreadPoolExecutor(1) as thread, store.connect() as connection:
+        waiting = thread.submit(connection.wait_for, "never")
+        wait_until(lambda: connection._dispatcher()._calls, "the wait to begin")
+    with pytest.raises(Closed, match="connection .*was closed"):
+        waiting.result()
+
+
+def test_a_program_with_a_watch_in_a_daemon_thread_exits_quietly_after_its_last_write(store, tmp_path):
+    text = """
+import threading, laila
+cluster = laila.connect()
+seen = threading.Event()
+def follow():
+    for _ in cluster.watch(prefix="quiet/"):
+        seen.set()
+threading.Thread(target=follow, daemon=True).start()
+cluster.memorize(laila.constant(1, nickname="quiet/first")).wait()
+seen.wait()
+cluster.memorize(laila.constant(2, nickname="last"))
+"""
+    with start_program(store, text, tmp_path) as program:
+        assert (program.communicate(timeout=120), program.returncode) == (("", ""), 0)
+    with store.connect() as connection:
+        assert connection.remember("last").data == 2
+
+
+@pytest.mark.parametrize("store", ["node"], indirect=True)
+def test_waits_beyond_the_limit_of_a_link_are_refused(store):
+    with ThreadPoolExecutor(1) as thread, store.connect() as connection:
+        connection.exists("ready").wait()
+        waits = [connection._waiting("wait", f"idle-{n}", None, None, None, {})(None) for n in range(512)]
+        for wait in waits:
+            next(wait)
+        refusal = thread.submit(connection.wait_for, "one more").exception(60)
+        assert isinstance(refusal, LimitExceeded)
+        waits.pop().close()
+        connection.memorize(constant(1, nickname="one more")).wait()
+        assert connection.wait_for("one more").data == 1
+
+
+@pytest.mark.parametrize("store", ["node"], indirect=True)
+def test_a_program_that_was_frozen_does_not_write_on_a_dead_link(store, tmp_path):
+    text = """
+import laila
+cluster = laila.connect(timeout=100)
+for _ in range(2):
+    print(cluster.memorize(laila.constant(1)).exception, flush=True)
+    input()
+"""
+    node, pool = store.address.removeprefix("laila://").split("/", 1)
+    with LossyProxy(int(node.split(":")[1])) as gateway:
+        behind = type(store)(f"laila://127.0.0.1:{gateway.port}/{pool}", store.secret, store.pids)
+        with start_program(behind, text, tmp_path) as program, laila.Policy() as observer:
+            assert program.stdout.readline() == "None\n"
+            peer = observer.peers[observer.add_peer(node, store.secret)]
+            name = f"laila-client-{program.pid}"
+            program.send_signal(signal.SIGSTOP)
+            gateway.cut()
+            wait_until(lambda: all(link["state"] != "up" for link in peer.peers if link["peer_name"] == name))
+            gateway.heal()
+            program.stdin.write("\n\n")
+            program.stdin.flush()
+            program.send_signal(signal.SIGCONT)
+            assert program.communicate(timeout=120)[0] == "None\n"
