@@ -40,6 +40,7 @@ from laila.agents.wakeups import NameSource, Watch
 from laila.errors import BadName, BadValue, Closed, LailaError, LockLost, StorageError
 from laila.system.display.progress import TerminalLine, is_turned_off, on_terminal
 from laila.system.name_rules import check_name
+from laila.system.runtime.backoff import doubling
 from laila.system.runtime.interrupts import PATIENCE, clean_up, note_interrupt
 
 T = TypeVar("T")
@@ -477,7 +478,7 @@ class Worker:
 
     def _persist(self, call: Callable[[], T]) -> T:
         """Repeat a call until the storage serves it. Raises Closed, SystemExit, and errors that waiting cannot end."""
-        pause = _FIRST_PAUSE
+        pauses = doubling(_FIRST_PAUSE, _MAX_PAUSE)
         has_failed = False
         while True:
             try:
@@ -494,9 +495,8 @@ class Worker:
                     self._warn("worker %r has reached its storage again", self._agent.agent_id)
                 return result
             self._draw("waiting for the storage", now=True)
-            self._sleep(pause)
+            self._sleep(next(pauses))
             self._check_stop()
-            pause = min(2 * pause, _MAX_PAUSE)
 
     def _is_outage(self, error: LailaError) -> bool:
         from laila.pools.backend import is_transient  # a worker on a directory needs no pools

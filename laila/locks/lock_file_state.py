@@ -48,6 +48,7 @@ from laila.system.clock import SYSTEM, Clock
 from laila.system.files.bounded_calls import BoundedCalls
 from laila.system.files.durable_files import fdatasync, try_flock
 from laila.system.files.revalidation import MISSING, SMB, listed_inode, revalidate
+from laila.system.runtime.backoff import doubling
 from laila.system.runtime.green_threads import threads_are_green
 from laila.system.runtime.mutex import interrupt_ends_waits
 
@@ -247,15 +248,14 @@ class LockFileState:
         if not deadline.expired and self._is_held_exclusively():
             return True  # the kernel's queue decides which request is next
         before = self._peek()
-        pause = _FIRST_YIELD
+        pauses = doubling(_FIRST_YIELD, _LONGEST_POLL)
         while self._has_waiters() and self._peek() == before:
             writers = self._heartbeat.observe()
             if writers is Writers.STALLED:
                 break
             if self.closed or deadline.expired:
                 return writers is not Writers.WAITING
-            deadline.sleep(pause)
-            pause = min(2 * pause, _LONGEST_POLL)
+            deadline.sleep(next(pauses))
         return True
 
     def block(self, shared: bool) -> LockFile:
@@ -277,13 +277,12 @@ class LockFileState:
 
     def _poll(self, shared: bool) -> LockFile:
         """Do what `block` does by trying repeatedly, where a wait in the kernel is unsafe or stops all greenlets."""
-        pause = _FIRST_POLL
+        pauses = doubling(_FIRST_POLL, _LONGEST_POLL)
         never = threading.Event()  # it yields even where `time` was not patched
         while (file := self._try(shared)) is None:
             if self.closed:
                 raise LockUnavailable(f"the service of the lock {self.name!r} was closed; connect again")
-            never.wait(pause)
-            pause = min(2 * pause, _LONGEST_POLL)
+            never.wait(next(pauses))
         return file
 
     # --- while it is held

@@ -59,6 +59,7 @@ from laila.pools.base import Pool
 from laila.pools.schemes import server_kind
 from laila.system.clock import SYSTEM, Clock
 from laila.system.files.reserve import is_full
+from laila.system.runtime.backoff import doubling
 from laila.trust.keyring import Secret, cluster_keyring
 
 MAX_PATIENCE = 1.0
@@ -235,7 +236,7 @@ class TableService(LockService):
         `waiter` is the request that asks for the lock. It may give up, and is `in_doubt` if a call goes unanswered.
         """
         deadline = self.clock.boot() + timeout
-        pause = _FIRST_PAUSE
+        pauses = doubling(_FIRST_PAUSE, _MAX_PAUSE)
         cause: LailaError | None = None
         while True:
             try:
@@ -244,10 +245,10 @@ class TableService(LockService):
                 # An attempt that the deadline has cut short says less than the one before it.
                 if cause is None or self.clock.boot() < deadline or not is_transient(error):
                     cause = error
+                pause = next(pauses)
                 if not is_transient(error) or self.clock.boot() + pause >= deadline:
                     raise self._lock_error(cause) from cause
             self.clock.sleep(pause)
-            pause = min(2 * pause, _MAX_PAUSE)
             if waiter is not None and waiter.has_given_up:
                 raise _GivenUpError
             calls = _without_waiting(calls)

@@ -14,6 +14,7 @@ from typing import NamedTuple
 
 from laila.system.clock import SYSTEM
 from laila.system.runtime import forks
+from laila.system.runtime.backoff import doubling
 from laila.system.runtime.mutex import new_mutex
 
 Notifications = Generator[Iterable[str], None, None]
@@ -129,19 +130,18 @@ class Subscriptions:
             thread.join(_CLOSE_TIMEOUT)
 
     def _follow(self, feed: Feed) -> None:
-        pause = _FIRST_PAUSE
+        pauses = doubling(_FIRST_PAUSE, _MAX_PAUSE)
         while self._continues():
             # If the backend is down, the subscribers' reads report that. If it only forbids the feed, they suffice.
             with contextlib.suppress(Exception), contextlib.closing(feed(self.by_key.keys())) as batches:
                 for keys in batches:
                     self.feed_is_live = True
                     self.notify(keys)
-                    pause = _FIRST_PAUSE
+                    pauses = doubling(_FIRST_PAUSE, _MAX_PAUSE)
                     if not self._continues():
                         return
             self.feed_is_live = False
-            self._closed.wait(pause)
-            pause = min(2 * pause, _MAX_PAUSE)
+            self._closed.wait(next(pauses))
 
     def _continues(self) -> bool:
         """Whether the calling thread should go on reading the feed. If not, the next subscriber starts another."""
