@@ -371,7 +371,7 @@ class PoolNodes:
     def _close_replicas(self) -> None:
         if self._replicas is not None and self._client is not None:
             self._replicas.close()
-            self._client.subscriptions.close()
+            self._client.end_feeds()
         self._replicas = None
         self._client = None
 

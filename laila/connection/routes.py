@@ -204,5 +204,5 @@ class NodesRoute(Route):
     def _close_replicated(self) -> None:
         if self._replicated is not None:
             client, pool = self._replicated
-            client.subscriptions.close()
+            client.end_feeds()
             pool.close()

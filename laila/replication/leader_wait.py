@@ -20,18 +20,27 @@ from laila.replication import timeouts
 from laila.replication.client import Client
 from laila.replication.protocol import Request
 from laila.system.runtime.mutex import new_mutex
-from laila.system.runtime.subscriptions import Subscription, Wake
+from laila.system.runtime.subscriptions import Feed, Subscription, Subscriptions, Wake
 
 
 class LeaderWait:
     """One wait of at most `seconds`.
 
     `request` returns the long poll for a number of seconds, and `key` is what the waiter subscribes to in the feed.
+    That is the client's feed of all keys, unless `shared` names other subscriptions and their feed.
     """
 
     def __init__(
-        self, client: Client, request: Callable[[float], Request], key: str, seconds: float, wake: Wake
+        self,
+        client: Client,
+        request: Callable[[float], Request],
+        key: str,
+        seconds: float,
+        wake: Wake,
+        shared: tuple[Subscriptions, Feed] | None = None,
     ) -> None:
+        self._feed: Feed
+        self._subscriptions, self._feed = shared or (client.subscriptions, partial(client.follow, b""))
         self._client = client
         self._request = request
         self._key = key
@@ -42,8 +51,11 @@ class LeaderWait:
         self._cancelled = False
         self._cancel_poll: Callable[[], None] = lambda: None
 
-    def start(self) -> Subscription:
-        self._poll()
+    def start(self, *, may_poll: bool = True) -> Subscription:
+        if may_poll:
+            self._poll()
+        else:
+            self._use_feed()
         return Subscription(self._cancel, itertools.repeat(math.inf))
 
     def _poll(self) -> None:
@@ -71,12 +83,12 @@ class LeaderWait:
         with self._lock:
             if self._cancelled:
                 return
-            self._client.subscriptions.add(self._key, self._hint, partial(self._client.follow, b""))
+            self._subscriptions.add(self._key, self._hint, self._feed)
         self._hint()
 
     def _cancel(self) -> None:
         with self._lock:
             self._cancelled = True
-            if self._key in self._client.subscriptions.by_key:
-                self._client.subscriptions.remove(self._key, self._hint)
+            if self._key in self._subscriptions.by_key:
+                self._subscriptions.remove(self._key, self._hint)
         self._cancel_poll()

@@ -186,7 +186,7 @@ class ForkSafeClient:
     def close(self) -> None:
         if self._owned and not self.closed and self._pid == os.getpid():
             self._client.transport.close()
-            self._client.subscriptions.close()
+            self._client.end_feeds()
         self.closed = True
 
     def _open(self, policy: NetworkOwner | None, *, create: bool, store: str = "") -> None:

@@ -1,11 +1,13 @@
 """A connection as the global of an ordinary program, with many threads, many locks, and an exit."""
 
+import asyncio
 import os
 import signal
 import subprocess
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from itertools import islice
 
 import psutil
 import pytest
@@ -13,6 +15,7 @@ import pytest
 import laila
 from laila import constant
 from laila.errors import Closed, LimitExceeded, LockReentered
+from laila.replication.pool import ReplicatedBackend
 from tests.support.lossy_proxy import LossyProxy
 from tests.support.waiting import wait_until
 
@@ -101,6 +104,49 @@ cluster.memorize(laila.constant(2, nickname="last"))
         assert (program.communicate(timeout=120), program.returncode) == (("", ""), 0)
     with store.connect() as connection:
         assert connection.remember("last").data == 2
+
+
+@pytest.mark.parametrize("store", ["replicas"], indirect=True)
+def test_a_write_wakes_only_the_watcher_of_its_prefix(store, monkeypatch):
+    reads = []
+    changes_named = ReplicatedBackend.changes_named
+
+    def counted(backend, prefix, *arguments, **options):
+        reads.append(prefix)
+        return changes_named(backend, prefix, *arguments, **options)
+
+    async def main():
+        watches = [connection.watch_async(prefix=f"user-{number}/") for number in range(200)]
+        waiting = [asyncio.ensure_future(anext(watch)) for watch in watches]
+        while len(set(reads)) < 200:
+            await asyncio.sleep(0.01)
+        for number in range(50):
+            await connection.memorize(constant(number, nickname="unrelated"))
+        for number in (0, 150, 199):
+            await connection.memorize(constant(number, nickname=f"user-{number}/cart"))
+            assert (await asyncio.wait_for(waiting[number], 10)).data == number
+        await connection.forget("user-199/cart")
+        assert (await asyncio.wait_for(anext(watches[199]), 10)).removed
+
+    monkeypatch.setattr(ReplicatedBackend, "changes_named", counted)
+    with store.connect() as connection:
+        asyncio.run(main())
+    assert len(reads) < 200 * 8  # each reads when it begins, and again after 20 s
+
+
+@pytest.mark.parametrize("store", ["replicas"], indirect=True)
+def test_a_long_listing_shows_what_changes_while_it_is_read(store):
+    names = [f"jobs/{number:04}" for number in range(6000)]
+    with store.connect() as connection:
+        for start in range(0, len(names), 1500):
+            connection.memorize([constant(0, nickname=name) for name in names[start : start + 1500]]).wait()
+        watch = connection.watch(prefix="jobs/", timeout=60)
+        seen = [next(watch)]
+        connection.memorize(constant(1, nickname=names[3000])).wait()
+        connection.forget(names[4000]).wait()
+        seen += islice(watch, 6001)
+    assert sorted(entry.nickname for entry in seen[:6000]) == names
+    assert (seen[6000].nickname, seen[6000].data, seen[6001].removed) == (names[3000], 1, True)
 
 
 @pytest.mark.parametrize("store", ["node"], indirect=True)

@@ -66,11 +66,15 @@ def next_page(machine: StateMachine, request: LabelChanges) -> tuple[list[LabelC
 def _current_writes(machine: StateMachine, request: LabelChanges, first: Position) -> list[Event] | None:
     """Return the first writes of the rows that are in the table, or None if there are too many to look at."""
     table = machine.table
+    if request.since is not None and (
+        page := machine.listings.page(request.start, request.end, first, PAGE_ROWS + 1)
+    ):
+        return page
     keys = machine.changed_since(first.revision - 1, (request.start, request.end))
     if request.since is None or keys is None or len(keys) > PAGE_ROWS:
         if table.has_more_labelled(request.start, request.end, MAX_LABELLED):
             return None
-        return table.written(request.start, request.end, first, PAGE_ROWS + 1)
+        return machine.listings.read(request.start, request.end, first, PAGE_ROWS + 1)
     rows = filter(None, (table.get(key, value=False) for key in keys))
     return [
         Event(row.revision, row.key, row.label, False, None)

@@ -31,6 +31,7 @@ from laila.replication.commands import (
     pack,
     unpack,
 )
+from laila.replication.member.listings import Listings
 from laila.replication.member.retention import WRITE, Retention
 from laila.replication.raft.log import Applied
 from laila.replication.raft.messages import LogEntry
@@ -128,6 +129,7 @@ class StateMachine:
         self.sessions = Sessions(table)
         self.changed_files: dict[bytes, bool] = {}
         self.last_change = table.header.revision
+        self.listings = Listings(self.table)
         self._recent_floor = self.last_change
         self._recent: deque[tuple[int, bytes, tuple[bytes, ...]]] = deque()
         """The revision and the key of each recent change, and the labels of its row before and after it."""

@@ -249,6 +249,10 @@ class Reader:
         """Return the writes of the rows from the label `start` up to before `end`, from a position on."""
         return list(map(history.Event._make, self._execute(_WRITTEN, (start, end, *first, limit))))
 
+    def positions(self, start: bytes, end: bytes) -> Iterable[tuple[int, bytes]]:
+        """Yield the revision and the key of each row from the label `start` up to before `end`, in that order."""
+        yield from self._execute(_POSITIONS, (start, end))
+
     def has_more_labelled(self, start: bytes, end: bytes, count: int) -> bool:
         """Return whether more than this many rows have a label from `start` up to before `end`."""
         query = "SELECT 1 FROM rows WHERE label >= ? AND label < ? LIMIT 1 OFFSET ?"
@@ -401,6 +405,10 @@ _HELD = "SELECT expires, key FROM rows WHERE anchor = ? AND held = 1 ORDER BY ex
 _WRITTEN = (
     "SELECT revision, key, label, FALSE, NULL FROM rows INDEXED BY rows_by_label "
     "WHERE label IS NOT NULL AND label >= ? AND label < ? AND (revision, key) >= (?, ?) ORDER BY revision, key LIMIT ?"
+)
+_POSITIONS = (
+    "SELECT revision, key FROM rows INDEXED BY rows_by_label "
+    "WHERE label IS NOT NULL AND label >= ? AND label < ? ORDER BY revision, key"
 )
 _LABELLED = (
     f"SELECT {_WITHOUT_VALUE} FROM rows WHERE label IS NOT NULL AND (label, key) > (?, ?) AND label < ? "  # noqa: S608
