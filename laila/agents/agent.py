@@ -57,9 +57,9 @@ from laila.errors import (
     UntrustedSigner,
 )
 from laila.stores.shared.store_locks import StoreLocks
-from laila.system.clock import SYSTEM, Clock
 from laila.system.files.volume_verdict import VolumeGuard
 from laila.system.name_rules import check_name
+from laila.system.runtime.clock import SYSTEM, Clock
 from laila.system.runtime.forks import unlocked_in_child
 from laila.system.runtime.interrupts import clean_up
 from laila.trust.identity import Identity

@@ -27,11 +27,11 @@ from laila.errors import (
     TaskFailed,
 )
 from laila.locks.callers import in_thread
-from laila.system.clock import SYSTEM, Clock
 from laila.system.closable import Closable
 from laila.system.name_rules import check_name
 from laila.system.runtime import deadlines
 from laila.system.runtime.activity import Activity
+from laila.system.runtime.clock import SYSTEM, Clock
 from laila.trust.keyring import Secret
 
 MAX_WAIT = 60.0

@@ -35,7 +35,7 @@ from laila.agents.records import Claim, Failure
 from laila.agents.storage import AgentStorage
 from laila.agents.task_logs import Wait
 from laila.errors import LailaError
-from laila.system.clock import SYSTEM
+from laila.system.runtime.clock import SYSTEM
 from laila.system.runtime.forks import connected, unlocked_in_child
 
 MAX_EXPIRIES = 64

@@ -37,7 +37,6 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from laila.errors import ArtifactNotFound, Closed, Denied, LailaError
-from laila.system.clock import SYSTEM, Clock
 from laila.system.files.durable_files import (
     closing,
     make_directory,
@@ -47,6 +46,7 @@ from laila.system.files.durable_files import (
 )
 from laila.system.files.revalidation import MISSING, list_current
 from laila.system.records import later_release
+from laila.system.runtime.clock import SYSTEM, Clock
 from laila.system.runtime.forks import unlocked_in_child
 
 RESOLUTION = 50

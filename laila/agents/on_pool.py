@@ -39,8 +39,8 @@ from laila.connection.retrying_table import Overwritten, between_calls
 from laila.coordination.table import ANY_VERSION, StoredRow, Table
 from laila.errors import ArtifactError
 from laila.stores import rows
-from laila.system.clock import SYSTEM, Clock
 from laila.system.name_rules import check_name
+from laila.system.runtime.clock import SYSTEM, Clock
 from laila.system.runtime.interrupts import clean_up
 
 log = logging.getLogger("laila.agents")

@@ -16,9 +16,9 @@ from laila.agents.storage import AgentStorage, RegistrationChange
 from laila.agents.task_logs import Record, VolumeTaskLogs, Wait, polling
 from laila.errors import ArtifactError
 from laila.stores.shared.store_directory import SUFFIX, names_in
-from laila.system.clock import Clock
 from laila.system.files.durable_files import reported, sync_directory
 from laila.system.files.revalidation import SMB
+from laila.system.runtime.clock import Clock
 
 
 class VolumeStorage(AgentStorage):

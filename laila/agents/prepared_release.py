@@ -19,8 +19,8 @@ from laila.agents.tasks import Tasks
 from laila.artifacts import Signer, TrustSet
 from laila.connection.opening import Storage, table_opener
 from laila.stores.shared.store_locks import StoreLocks
-from laila.system.clock import SYSTEM
 from laila.system.files.volume_verdict import VolumeGuard
+from laila.system.runtime.clock import SYSTEM
 from laila.trust.identity import Identity
 from laila.trust.keyring import Secret
 

@@ -31,10 +31,10 @@ from laila.agents.recent_results import RecentResults, record_result
 from laila.agents.signed_files import REUSED_SUFFIX, AgentFiles, FencedHold
 from laila.errors import ArtifactError, LockUnavailable, StorageError
 from laila.stores.shared.store_directory import SUFFIX, names_in
-from laila.system.clock import Clock
 from laila.system.files.durable_files import reported, sync_directory
 from laila.system.files.reserve import is_full
 from laila.system.files.revalidation import SMB
+from laila.system.runtime.clock import Clock
 
 _TOMBSTONE = b"laila: this task is being removed\n"
 _VOID = b"laila: this record was withdrawn\n"

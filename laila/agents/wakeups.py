@@ -10,7 +10,7 @@ from functools import partial
 
 from laila.agents.task_logs import Wait
 from laila.errors import Closed, LailaError
-from laila.system.clock import Clock
+from laila.system.runtime.clock import Clock
 from laila.system.runtime.forks import unlocked_in_child
 
 _MAX_WAIT = 60.0

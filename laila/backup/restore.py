@@ -37,7 +37,7 @@ from laila.backup.tally import OnConflict, RestoreReport, Tally
 from laila.backup.task_records import IntactRecord, TaskRecords
 from laila.errors import ArtifactError, Busy, ConditionFailed, UntrustedSigner
 from laila.stores import rows
-from laila.system.clock import SYSTEM
+from laila.system.runtime.clock import SYSTEM
 from laila.trust.keyring import Keyring
 
 _MAX_ATTEMPTS = 100

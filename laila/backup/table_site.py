@@ -34,10 +34,10 @@ from laila.stores.replicated.adoption import ADOPTED, adopt_files, waiting_names
 from laila.stores.rows import VersionSummary, key_of
 from laila.stores.shared.on_pool import OnPool
 from laila.stores.table_store import PlainFileRows, TableStore
-from laila.system.clock import SYSTEM
 from laila.system.files.durable_files import cache_home
 from laila.system.name_rules import is_application_name
 from laila.system.records import later_release
+from laila.system.runtime.clock import SYSTEM
 from laila.trust.keyring import Keyring
 
 ENTRIES = "the entries"

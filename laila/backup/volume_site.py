@@ -34,11 +34,11 @@ from laila.stores.shared.store_directory import (
     names_in,
 )
 from laila.stores.shared.store_locks import StoreLocks, WriterHold
-from laila.system.clock import SYSTEM
 from laila.system.closable import Closable
 from laila.system.files.durable_files import AtomicWrite, reported, share
 from laila.system.files.volume_verdict import VolumeGuard
 from laila.system.name_rules import is_application_name
+from laila.system.runtime.clock import SYSTEM
 from laila.trust.keyring import Keyring
 
 _TIMEOUT = 30.0

@@ -14,9 +14,9 @@ from typing import TYPE_CHECKING, TypeAlias
 from laila.errors import BadConfig
 from laila.pools.schemes import DURABLE_SERVER_KINDS, open_server_pool, server_kind
 from laila.servers.server_address import split
-from laila.system.clock import SYSTEM, Clock
 from laila.system.files.paths import local_path
 from laila.system.name_rules import check_application_name
+from laila.system.runtime.clock import SYSTEM, Clock
 from laila.trust.keyring import Keyring, Secret, cluster_keyring
 
 if TYPE_CHECKING:

@@ -59,7 +59,7 @@ from laila.replication.client import Client
 from laila.replication.links import Links, StillConnecting
 from laila.replication.remote import RemoteTransport
 from laila.replication.served_names import pools_of, refuse_replica
-from laila.system.clock import SYSTEM
+from laila.system.runtime.clock import SYSTEM
 from laila.system.runtime.mutex import Condition
 from laila.system.runtime.timers import call_later
 from laila.trust.keyring import Secret

@@ -18,9 +18,9 @@ from laila.coordination.lock_queue import LockCall, Reply, Submission
 from laila.coordination.table import ListedRow, StoredRow, Table, TableInfo
 from laila.errors import Closed, LailaError, OutcomeUnknown
 from laila.pools.backend import MAYBE_CHANGED, is_transient, may_have_run
-from laila.system.clock import SYSTEM, Clock
 from laila.system.runtime import deadlines, interrupts
 from laila.system.runtime.activity import stop_if_abandoned
+from laila.system.runtime.clock import SYSTEM, Clock
 from laila.system.runtime.forks import notice_fork
 
 T = TypeVar("T")

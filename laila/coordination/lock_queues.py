@@ -56,8 +56,8 @@ from laila.coordination.lock_rows import (
     token_floor,
 )
 from laila.errors import Busy, LailaError
-from laila.system.clock import SYSTEM, Clock
 from laila.system.runtime import forks
+from laila.system.runtime.clock import SYSTEM, Clock
 from laila.system.runtime.jitter import jitter
 from laila.system.runtime.timers import Timers, call_later
 

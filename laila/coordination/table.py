@@ -36,8 +36,8 @@ from laila.coordination.lock_queues import LockQueues
 from laila.errors import Busy, Closed
 from laila.servers.server_clock import ServerClock
 from laila.servers.store_argument import StoreArgument
-from laila.system.clock import SYSTEM, Clock, Pace
 from laila.system.closable import Closable
+from laila.system.runtime.clock import SYSTEM, Clock, Pace
 from laila.system.runtime.subscriptions import Subscription, Wake
 
 T = TypeVar("T")

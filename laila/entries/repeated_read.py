@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Any
 
 from laila.errors import LailaError
 from laila.net.long_poll import LongPoll
-from laila.system.clock import Pace
 from laila.system.memory.buffers import MemoryReservation
+from laila.system.runtime.clock import Pace
 from laila.system.runtime.mutex import new_mutex
 from laila.system.runtime.timers import call_later
 

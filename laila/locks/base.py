@@ -38,10 +38,10 @@ from laila.locks.callers import (
     node_name,
     shares_thread,
 )
-from laila.system.clock import SYSTEM, Clock
 from laila.system.closable import Closable
 from laila.system.name_rules import check_name
 from laila.system.runtime import forks
+from laila.system.runtime.clock import SYSTEM, Clock
 from laila.system.runtime.interrupts import clean_up, clean_up_briefly, is_interrupted, note_answer
 
 __all__ = ["Deadline", "Hold", "Holder", "Lock", "LockCapabilities", "LockService", "node_name"]

@@ -23,8 +23,8 @@ from dataclasses import dataclass
 from typing import TypeVar
 
 from laila.errors import BadValue
-from laila.system.clock import SYSTEM, Clock
 from laila.system.display.formatting import plain
+from laila.system.runtime.clock import SYSTEM, Clock
 
 T = TypeVar("T")
 MAX_PURPOSE = 60

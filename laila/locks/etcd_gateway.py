@@ -19,8 +19,8 @@ from urllib.parse import parse_qsl, unquote, urlsplit
 from laila.errors import BadConfig
 from laila.locks.lock_server import first_cause
 from laila.servers.server_address import ServerAddress
-from laila.system.clock import SYSTEM
 from laila.system.host_port import format_address, split_address
+from laila.system.runtime.clock import SYSTEM
 
 if TYPE_CHECKING:
     from etcd3gw.client import Etcd3Client

@@ -34,7 +34,7 @@ from laila.locks.etcd_gateway import EtcdAddress, EtcdGateway, from_base64, to_b
 from laila.locks.leases import LEASED, Lease, LeasedHold, LeasedRequests
 from laila.locks.lock_server import ServerSettings
 from laila.servers.server_address import client_library
-from laila.system.clock import SYSTEM, Clock
+from laila.system.runtime.clock import SYSTEM, Clock
 
 WATCH_RETRY_INTERVAL = 0.05
 """Seconds before the same key is watched again: a watch may end at once when a server or a proxy cuts it."""

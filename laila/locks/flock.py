@@ -43,12 +43,12 @@ from laila.locks.callers import Deadline
 from laila.locks.leases import Lease
 from laila.locks.lock_file_state import LockFileState
 from laila.locks.lockfile import LockDirectory, LockFile
-from laila.system.clock import SYSTEM, Clock
 from laila.system.files.bounded_calls import NoResponse
 from laila.system.files.durable_files import make_directory
 from laila.system.files.mounts import remember, require_mounted
 from laila.system.files.paths import local_path
 from laila.system.files.volume_verdict import VolumeGuard
+from laila.system.runtime.clock import SYSTEM, Clock
 
 _MAX_CACHED_NAMES = 128
 """Maximum number of locks per service whose files stay open between acquisitions."""

@@ -23,9 +23,9 @@ from urllib.parse import parse_qsl, urlsplit
 from laila.errors import BadConfig, LockUnavailable
 from laila.locks.lock_server import first_cause
 from laila.servers.server_address import ServerAddress, client_library, one_line
-from laila.system.clock import SYSTEM, Clock
 from laila.system.files.paths import expanded
 from laila.system.host_port import format_address
+from laila.system.runtime.clock import SYSTEM, Clock
 from laila.system.runtime.jitter import jitter
 
 Object = dict[str, Any]

@@ -32,7 +32,7 @@ from laila.locks.kubernetes_queue import QueueEntry, QueueState
 from laila.locks.lease_cache import LeaseCache
 from laila.locks.leases import LEASED, LeasedHold, LeasedRequests
 from laila.locks.lock_server import ServerSettings
-from laila.system.clock import SYSTEM, Clock
+from laila.system.runtime.clock import SYSTEM, Clock
 
 MAX_CACHED_LEASES = 4096
 """Number of names whose state is cached, in addition to those in use."""

@@ -36,7 +36,7 @@ from laila.locks.kubernetes_queue import (
     updated_lease,
     version_of,
 )
-from laila.system.clock import SYSTEM, Clock
+from laila.system.runtime.clock import SYSTEM, Clock
 from laila.system.runtime.jitter import jitter
 
 WATCH_SECONDS = 20

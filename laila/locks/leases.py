@@ -28,7 +28,7 @@ from typing import Any, ClassVar, Protocol
 from laila.errors import LockUnavailable
 from laila.locks.base import Deadline, Hold, Lock, LockCapabilities
 from laila.locks.lock_server import ActiveRequests, ServerSettings
-from laila.system.clock import Clock
+from laila.system.runtime.clock import Clock
 from laila.system.runtime.interrupts import clean_up
 
 LEASED = LockCapabilities(leased=True, survives_holder_pause=False)

@@ -44,11 +44,11 @@ from laila.locks.lockfile import (
 from laila.locks.token_ceiling import TokenCeiling
 from laila.locks.waiters import WaitersFile, WaiterThread
 from laila.locks.writer_heartbeat import WriterHeartbeat, Writers
-from laila.system.clock import SYSTEM, Clock
 from laila.system.files.bounded_calls import BoundedCalls
 from laila.system.files.durable_files import fdatasync, try_flock
 from laila.system.files.revalidation import MISSING, SMB, listed_inode, revalidate
 from laila.system.runtime.backoff import doubling
+from laila.system.runtime.clock import SYSTEM, Clock
 from laila.system.runtime.green_threads import threads_are_green
 from laila.system.runtime.mutex import interrupt_ends_waits
 

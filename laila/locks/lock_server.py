@@ -9,7 +9,7 @@ from typing import Generic, TypeVar
 from laila.errors import BadConfig
 from laila.locks.addresses import require_intact
 from laila.servers.server_address import one_line, split
-from laila.system.clock import SYSTEM, Clock
+from laila.system.runtime.clock import SYSTEM, Clock
 
 Request = TypeVar("Request")
 MAX_PREFIX = 200

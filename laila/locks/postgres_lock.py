@@ -53,7 +53,7 @@ from laila.servers.postgres_session import (
     lost_client_settings,
 )
 from laila.servers.server_address import UnsuitableServerError, client_library, split
-from laila.system.clock import SYSTEM, Clock
+from laila.system.runtime.clock import SYSTEM, Clock
 from laila.system.runtime.interrupts import clean_up
 
 MAX_IDLE_CONNECTIONS = 4

@@ -41,7 +41,7 @@ from laila.locks.leases import LEASED, RENEWALS_PER_LEASE, LeasedHold, LeasedReq
 from laila.locks.lock_server import ServerSettings
 from laila.servers.redis_client import Command, RedisClient, RedisReply
 from laila.servers.server_address import UnsuitableServerError, client_library
-from laila.system.clock import SYSTEM, Clock
+from laila.system.runtime.clock import SYSTEM, Clock
 
 TOMBSTONE_SECONDS = 1000
 """How long a tombstone is kept: longer than Linux retransmits a TCP segment by default (tcp_retries2: 925 s)."""

@@ -57,9 +57,9 @@ from laila.locks.lock_server import ServerSettings
 from laila.pools.backend import is_transient
 from laila.pools.base import Pool
 from laila.pools.schemes import server_kind
-from laila.system.clock import SYSTEM, Clock
 from laila.system.files.reserve import is_full
 from laila.system.runtime.backoff import doubling
+from laila.system.runtime.clock import SYSTEM, Clock
 from laila.trust.keyring import Secret, cluster_keyring
 
 MAX_PATIENCE = 1.0

@@ -18,7 +18,7 @@ from enum import Enum, auto
 
 from laila.errors import LockUnavailable
 from laila.locks.lockfile import LockFile
-from laila.system.clock import Clock
+from laila.system.runtime.clock import Clock
 
 INTERVAL = 0.25
 """Seconds between two beats."""

@@ -19,7 +19,7 @@ from laila.errors import BadConfig, LailaError
 from laila.net.dialer import DialerState
 from laila.node.http import Route
 from laila.node.status import json_response
-from laila.system.clock import NEGLIGIBLE, Pace
+from laila.system.runtime.clock import NEGLIGIBLE, Pace
 from laila.trust.keyring import RELOAD_INTERVAL, Keyring, ReloadingKeyring, Role, role_of
 
 if TYPE_CHECKING:

@@ -10,8 +10,8 @@ from contextlib import suppress
 from laila.errors import LailaError
 from laila.pools.backends.server import ServerBackend
 from laila.pools.base import Pool
-from laila.system.clock import CachedGauge
 from laila.system.files.bounded_calls import BoundedCalls, NoResponse
+from laila.system.runtime.clock import CachedGauge
 
 log = logging.getLogger("laila.node")
 

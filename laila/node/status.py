@@ -29,9 +29,9 @@ from laila.net.stats import BOUNDS, Stats
 from laila.node.http import Response, Route
 from laila.pools.base import Pool
 from laila.replication.states import STATES
-from laila.system.clock import CachedGauge
 from laila.system.files.bounded_calls import BoundedCalls, NoResponse
 from laila.system.files.durable_files import storage_error
+from laila.system.runtime.clock import CachedGauge
 from laila.system.runtime.concurrency import in_parallel
 
 if TYPE_CHECKING:

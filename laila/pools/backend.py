@@ -26,7 +26,7 @@ from laila.errors import (
     PoolClosed,
     StorageError,
 )
-from laila.system.clock import SYSTEM
+from laila.system.runtime.clock import SYSTEM
 from laila.system.runtime.subscriptions import Feed, Subscription, Wake
 
 if TYPE_CHECKING:

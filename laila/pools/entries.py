@@ -49,10 +49,10 @@ from laila.pools.ids import (
     without_scope,
 )
 from laila.pools.lineage import Lineage, lineage_of, new_mark, stamped, time_of
-from laila.system.clock import SYSTEM
 from laila.system.display.prompt import Wrapper
 from laila.system.files.extents import pieces_of
 from laila.system.memory import buffers
+from laila.system.runtime.clock import SYSTEM
 
 DEFAULT_HISTORY = 10
 """How many versions of a variable a pool keeps until it is given another bound."""

@@ -32,9 +32,9 @@ from laila.pools.ids import COPY, EXPIRY, pin_key, split_application_entry, spli
 from laila.pools.listing import deadlines, matching
 from laila.pools.variable_index import RecordStore, VariableIndex
 from laila.servers.server_clock import ServerClock
-from laila.system.clock import Clock, Pace
 from laila.system.name_rules import is_application_name
 from laila.system.runtime import forks
+from laila.system.runtime.clock import Clock, Pace
 
 Items = Sequence[tuple[str, Encoded]]
 

@@ -32,8 +32,8 @@ from laila.pools.entries import record_digest
 from laila.pools.expiry import recent_time
 from laila.pools.ids import TABLE_ROW
 from laila.servers.server_clock import ServerClock
-from laila.system.clock import Clock
 from laila.system.memory.buffers import readonly_view
+from laila.system.runtime.clock import Clock
 from laila.system.runtime.subscriptions import Subscription, Wake
 
 FORMAT = b"table 1"

@@ -39,9 +39,9 @@ from laila.pools.backend import (
 )
 from laila.pools.entries import record_digest
 from laila.pools.listing import candidates, entry_summaries, listed_name, summary_of
-from laila.system.clock import PAUSE_FACTOR, SYSTEM, Pace
 from laila.system.memory.buffers import uncounted
 from laila.system.runtime.activity import checkpoint
+from laila.system.runtime.clock import PAUSE_FACTOR, SYSTEM, Pace
 from laila.system.runtime.forks import in_child, unlocked_in_child
 from laila.system.runtime.mutex import new_mutex
 from laila.system.runtime.subscriptions import ANY_KEY

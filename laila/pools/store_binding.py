@@ -20,7 +20,7 @@ from laila.codec import Encoded
 from laila.coordination.succession import other_store, restore_keys
 from laila.errors import StorageError
 from laila.pools.pool_table import IDENTITY, record_key, table_id
-from laila.system.clock import SYSTEM
+from laila.system.runtime.clock import SYSTEM
 
 log = logging.getLogger("laila.connection")
 

@@ -10,7 +10,7 @@ import math
 import weakref
 from collections.abc import Callable
 
-from laila.system.clock import Clock
+from laila.system.runtime.clock import Clock
 
 MAX_AGE = 10.0
 """Seconds for which a reading is carried forward with the monotonic clock."""

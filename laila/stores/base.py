@@ -16,11 +16,11 @@ from typing import Any, ParamSpec, Protocol, TypeVar
 from laila.artifacts import Artifact, Version, storing
 from laila.errors import ArtifactNotFound, BadValue
 from laila.locks.callers import in_thread
-from laila.system.clock import SYSTEM
 from laila.system.closable import Closable
 from laila.system.name_rules import check_name
 from laila.system.runtime import deadlines
 from laila.system.runtime.activity import Abandoned, Activity
+from laila.system.runtime.clock import SYSTEM
 
 P = ParamSpec("P")
 T = TypeVar("T")

@@ -26,9 +26,9 @@ from pathlib import Path
 from laila.artifacts import Artifact, create_maif
 from laila.errors import RolledBack, StorageError
 from laila.servers.store_argument import StoreArgument
-from laila.system.clock import SYSTEM
 from laila.system.files.durable_files import reported, storage_error
 from laila.system.macos import IS_MACOS
+from laila.system.runtime.clock import SYSTEM
 from laila.system.runtime.forks import unlocked_in_child
 
 RESTORED = "laila-restored"

@@ -36,7 +36,7 @@ from laila.coordination.table import ANY_VERSION
 from laila.errors import BadName, BadValue, Denied, StorageError, TaskFailed
 from laila.pools import Pool
 from laila.pools.pool_table import PoolTable
-from laila.system.clock import Clock
+from laila.system.runtime.clock import Clock
 from laila.trust.identity import Identity
 from tests.agents.support import WAIT_TIMEOUT, counted, task_statuses
 from tests.coordination.storages import POSTGRES, S3, opened_storage

@@ -22,9 +22,9 @@ from laila.pools import FilesystemPool, MemoryPool, SqlitePool
 from laila.pools.backends.s3 import S3Backend
 from laila.pools.pool_table import PoolTable
 from laila.replication.links import Links, StillConnecting
-from laila.system.clock import PAUSE_FACTOR
 from laila.system.files.extents import THRESHOLD
 from laila.system.memory.spool import Spool
+from laila.system.runtime.clock import PAUSE_FACTOR
 from laila.system.runtime.jitter import jitter
 from laila.trust.authorities import credential
 from laila.trust.keyring import Keyring, Role

@@ -98,7 +98,9 @@ def test_no_concurrent_update_is_lost(table: Table) -> None:
 def test_a_wait_ends_when_the_row_has_another_version(
     storage: Pool | str, table: Table, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("laila.system.clock.PAUSE_FACTOR", 0)  # or the pauses would grow on a busy machine
+    monkeypatch.setattr(
+        "laila.system.runtime.clock.PAUSE_FACTOR", 0
+    )  # or the pauses would grow on a busy machine
     key = "tasks/a"
     assert not table.wait(key, None, 0)
     assert table.wait(key, "no version", 60)

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 import pytest
 
 from laila.locks.leases import VALID_FRACTION, Lease, LeaseRenewer
-from laila.system.clock import SYSTEM
+from laila.system.runtime.clock import SYSTEM
 from tests.support.clock import TIMEOUT, ManualClock
 
 

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from laila.locks.writer_heartbeat import INTERVAL, WriterHeartbeat, Writers
-from laila.system.clock import Clock
+from laila.system.runtime.clock import Clock
 from tests.support.clock import ManualClock
 
 

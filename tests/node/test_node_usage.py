@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from laila.node.status import pool_problems, pool_usage
 from laila.pools import MemoryPool
-from laila.system.clock import CachedGauge
+from laila.system.runtime.clock import CachedGauge
 from tests.support.clock import ManualClock
 
 

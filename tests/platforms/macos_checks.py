@@ -30,10 +30,10 @@ from laila.maif import create_maif
 from laila.pools import FilesystemPool, SqlitePool
 from laila.promises.builtin_topologies import replicated
 from laila.stores.rollback_guard import HighWaterMark, RollbackGuard
-from laila.system.clock import SYSTEM
 from laila.system.files import durable_files
 from laila.system.files.mounts import mount_of
 from laila.system.memory import buffers
+from laila.system.runtime.clock import SYSTEM
 from tests.peering.support import SECRET, node
 from tests.support.running_nodes import Running
 from tests.support.running_nodes import laila as command

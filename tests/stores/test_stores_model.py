@@ -31,7 +31,7 @@ from laila.connection.opening import open_pool
 from laila.errors import AlreadyPublished, LockLost
 from laila.maif import load_maif
 from laila.pools import SqlitePool
-from laila.system.clock import Clock
+from laila.system.runtime.clock import Clock
 from tests.coordination.storages import POSTGRES, S3
 from tests.stores.machines import (
     CombinedSite,

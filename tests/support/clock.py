@@ -22,7 +22,7 @@ from dataclasses import dataclass, field
 from queue import Empty, SimpleQueue
 from typing import Any, TypeVar
 
-from laila.system.clock import Clock
+from laila.system.runtime.clock import Clock
 
 T = TypeVar("T")
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from laila.system.clock import PAUSE_FACTOR, Pace
+from laila.system.runtime.clock import PAUSE_FACTOR, Pace
 
 
 def test_only_work_that_is_slow_twice_in_a_row_causes_a_pause() -> None:

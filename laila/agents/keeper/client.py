@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from laila.agents.sigterm import forward_sigterm, stop_forwarding
-from laila.system.clock import SYSTEM
+from laila.system.runtime.clock import SYSTEM
 from laila.system.runtime.forks import connected, unlocked_in_child
 from laila.trust.keyring import ReloadingKeyring
 

@@ -23,8 +23,8 @@ from laila.errors import LailaError, LockLost, LockTimeout, LockUnavailable
 from laila.locks.base import Deadline, Hold, Lock
 from laila.locks.exclusive_run import guard
 from laila.locks.exclusive_run.guard import KEYBOARD_SIGNALS, POLL_INTERVAL, Job, Outcome, send_message
-from laila.system.clock import SYSTEM
 from laila.system.runtime import interrupts
+from laila.system.runtime.clock import SYSTEM
 
 TOKEN_VARIABLE = "LAILA_LOCK_TOKEN"  # noqa: S105  # the name of a variable
 GRACE_WITHOUT_LEASE = 2.0

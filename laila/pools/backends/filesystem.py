@@ -66,7 +66,6 @@ from laila.pools.record_format import (
 )
 from laila.servers.server_clock import ServerClock
 from laila.servers.store_argument import StoreArgument
-from laila.system.clock import SYSTEM, Clock
 from laila.system.files import inotify, syncfs
 from laila.system.files.durable_files import (
     TEMPORARY,
@@ -89,6 +88,7 @@ from laila.system.files.revalidation import SMB, await_current, read_current, re
 from laila.system.files.staging import DIRECT, Changes, Staging
 from laila.system.files.volume_verdict import VolumeGuard
 from laila.system.memory.buffers import foreseen, same
+from laila.system.runtime.clock import SYSTEM, Clock
 from laila.system.runtime.forks import unlocked_in_child
 from laila.system.runtime.subscriptions import FEED_TURN, Feed, Notifications
 

@@ -18,7 +18,7 @@ from laila.pools.base import Pool, PoolCapabilities
 from laila.pools.entries import deadline_of
 from laila.pools.record_format import pack, unpack
 from laila.servers.server_clock import ServerClock
-from laila.system.clock import SYSTEM
+from laila.system.runtime.clock import SYSTEM
 from laila.system.runtime.forks import unlocked_in_child
 
 

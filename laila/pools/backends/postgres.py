@@ -66,10 +66,10 @@ from laila.servers.server_address import (
     client_library,
 )
 from laila.servers.store_argument import StoreArgument
-from laila.system.clock import SYSTEM
 from laila.system.memory import buffers
 from laila.system.runtime import forks
 from laila.system.runtime.activity import report_progress
+from laila.system.runtime.clock import SYSTEM
 from laila.system.runtime.concurrency import wait_until
 from laila.system.runtime.subscriptions import ANY_KEY, FEED_TURN, Feed, Notifications
 

@@ -75,10 +75,10 @@ from laila.pools.record_format import (
 from laila.pools.store_binding import ID_KEY
 from laila.servers.server_address import ServerAddress, client_library, with_options
 from laila.servers.store_argument import StoreArgument
-from laila.system.clock import SYSTEM
 from laila.system.memory import buffers
 from laila.system.runtime import forks
 from laila.system.runtime.activity import report_progress
+from laila.system.runtime.clock import SYSTEM
 from laila.system.runtime.concurrency import in_parallel
 
 PART = 64 << 20

@@ -36,12 +36,12 @@ from typing import TypeVar
 
 from laila.errors import BadValue, Corrupt, LailaError, LimitExceeded, StorageError, UnsafeVolume
 from laila.pools.backend import REFUSALS, before_change
-from laila.system.clock import SYSTEM
 from laila.system.files.durable_files import identity, make_directory, reported, share, sync_directory
 from laila.system.files.mounts import NETWORK, Disk, remember, require_mounted
 from laila.system.files.reserve import Reserve, is_full
 from laila.system.files.volume_verdict import SAFE, VolumeGuard, assess
 from laila.system.runtime import forks
+from laila.system.runtime.clock import SYSTEM
 
 WAIT_SECONDS = 30.0
 """Seconds that a write waits for other writers before it fails with EBUSY."""

@@ -18,7 +18,6 @@ from typing import BinaryIO
 
 from laila.codec import Encoded
 from laila.pools.record_format import pack, packed_size, write_in_pieces
-from laila.system.clock import SYSTEM
 from laila.system.files.durable_files import (
     TEMPORARY,
     closing,
@@ -31,6 +30,7 @@ from laila.system.files.durable_files import (
 )
 from laila.system.files.extents import has_extents
 from laila.system.files.reserve import is_full
+from laila.system.runtime.clock import SYSTEM
 from laila.system.runtime.concurrency import wait_until
 
 _OPEN = 128  # files that are open at once

@@ -36,7 +36,6 @@ from laila.artifacts import Artifact, Head, TrustSet, read_head
 from laila.artifacts.layout import FOOTER
 from laila.errors import ArtifactCorrupt, ArtifactError, StorageError
 from laila.stores.shared.store_directory import SETTLE_TIME, Fingerprint
-from laila.system.clock import SYSTEM
 from laila.system.files.durable_files import (
     AtomicWrite,
     closing,
@@ -46,6 +45,7 @@ from laila.system.files.durable_files import (
     reported_unless_missing,
     sweep,
 )
+from laila.system.runtime.clock import SYSTEM
 from laila.system.runtime.forks import unlocked_in_child
 
 _CHUNK = 16 << 20

@@ -32,7 +32,6 @@ from typing import TypeVar
 from laila.errors import RolledBack, StorageError
 from laila.servers.store_argument import StoreArgument
 from laila.stores.rollback_guard import HighWaterMark
-from laila.system.clock import SYSTEM
 from laila.system.files.durable_files import (
     closing,
     fsync,
@@ -49,6 +48,7 @@ from laila.system.files.mounts import Mount, mount_of, remember, require_mounted
 from laila.system.files.reserve import Reserve
 from laila.system.files.revalidation import SMB, list_current, read_current, revalidate
 from laila.system.name_rules import check_name, is_name
+from laila.system.runtime.clock import SYSTEM
 
 T = TypeVar("T")
 

@@ -7,8 +7,8 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from typing import TypeVar
 
-from laila.system.clock import SYSTEM, Clock
 from laila.system.runtime import forks
+from laila.system.runtime.clock import SYSTEM, Clock
 
 T = TypeVar("T")
 

@@ -1,1 +1,1 @@
-"""Threads, timers, forks, interrupts and the end of a process."""
+"""Threads, clocks, timers, forks, interrupts and the end of a process."""

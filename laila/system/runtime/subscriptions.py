@@ -12,9 +12,9 @@ import threading
 from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Sequence
 from typing import NamedTuple
 
-from laila.system.clock import SYSTEM
 from laila.system.runtime import forks
 from laila.system.runtime.backoff import doubling
+from laila.system.runtime.clock import SYSTEM
 from laila.system.runtime.mutex import new_mutex
 
 Notifications = Generator[Iterable[str], None, None]

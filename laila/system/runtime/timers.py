@@ -10,8 +10,8 @@ from collections.abc import Callable
 from functools import partial
 
 from laila.errors import Busy
-from laila.system.clock import SYSTEM, Clock
 from laila.system.runtime import forks
+from laila.system.runtime.clock import SYSTEM, Clock
 from laila.system.runtime.green_threads import threads_are_green
 
 LINGER = 1.0
