@@ -16,6 +16,7 @@ import socket
 import threading
 import weakref
 from collections.abc import Callable
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -35,7 +36,7 @@ from laila.net.link_future import log_unread_failures
 from laila.pools.base import Pool
 from laila.pools.schemes import server_kind
 from laila.replication.addresses import DEFAULT_POOL, NodesAddress, is_node
-from laila.servers.server_address import without_password
+from laila.servers.server_address import split, without_password
 from laila.system.closable import Closable
 from laila.system.display.prompt import Facts
 from laila.system.runtime.exits import at_exit_once
@@ -52,6 +53,8 @@ if TYPE_CHECKING:
     from laila.stores.shared import SharedArtifactStore
 
 STORE_ENV = "LAILA_STORE"
+_LOCK_OPTIONS = ("ttl", "prefix")
+"""The options of an address that concern only its locks, as in `laila lock`."""
 _EXAMPLES = "laila://HOST:PORT/cluster/APPLICATION, postgresql://USER@HOST/DATABASE or s3://BUCKET/PREFIX"
 
 
@@ -153,13 +156,15 @@ class Connection(MemoryApi, TableSource, Closable):
         self._nodes_address: NodesAddress | None = None
         self._pool: Pool | None = None
         if is_node(address):
-            self._nodes_address = NodesAddress.parse(address, DEFAULT_POOL)
+            options, plain = split("a connection", address, (*_LOCK_OPTIONS, "timeout"), {})
+            self._nodes_address = NodesAddress.parse(plain, DEFAULT_POOL)
             self._nodes_address.require_ports()
-            self.address = str(self._nodes_address)
+            self.address = str(self._nodes_address) + (address[address.index("?") :] if options else "")
             if self._keyring is None:
                 raise BadConfig(f"{self.address} needs a credential; set LAILA_SECRET_FILE, or pass secret=")
         else:
-            self._pool = open_pool(address)  # it connects on first use, and again in a forked child
+            # It connects on first use, and again in a forked child.
+            self._pool = open_pool(split("a connection", address, _LOCK_OPTIONS, {})[1])
             self._pool.nickname = self._pool.place
             self.address = without_password(address)
         self._last_route: NodesRoute | None = None
@@ -288,11 +293,13 @@ class Connection(MemoryApi, TableSource, Closable):
         from laila.locks.lock_server import ServerSettings
         from laila.locks.table_lock import TableService, connect_table
 
-        options = {"ttl": ttl, "timeout": min(self.timeout, ServerSettings().timeout)}
         if self._nodes_address is None:
             # A renewal needs a shorter timeout than the pool's, so locks have their own connection.
             return connect_table(self._given_address, ttl=ttl, beside=self._pool)
-        return TableService(self._table(create=False), ServerSettings.parse(self.address, options)[0])
+        settings = ServerSettings.parse(self.address, {"ttl": ttl})[0]
+        return TableService(
+            self._table(create=False), replace(settings, timeout=min(self.timeout, settings.timeout))
+        )
 
     # -- for stores and agents --
 

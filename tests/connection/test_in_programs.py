@@ -15,6 +15,7 @@ import pytest
 import laila
 from laila import constant
 from laila.errors import Closed, LimitExceeded, LockReentered
+from laila.locks import connect
 from laila.replication.pool import ReplicatedBackend
 from tests.support.lossy_proxy import LossyProxy
 from tests.support.waiting import wait_until
@@ -65,6 +66,20 @@ def test_a_lock_is_the_same_whatever_its_ttl(store):
         assert connection.lock("job", ttl=40).held is hold
         with pytest.raises(LockReentered):
             connection.lock("job", ttl=40).acquire(5)
+
+
+def test_an_address_with_the_options_of_laila_lock_names_the_same_locks(store):
+    address = f"{store.address}{'&' if '?' in store.address else '?'}ttl=40&prefix=team/"
+    with (
+        laila.connect(address, secret=store.secret) as connection,
+        laila.Policy() as policy,
+        laila.using(policy),
+        connect(address, **({"secret": store.secret} if address.startswith("laila:") else {})) as service,
+        connection.lock("nightly") as hold,
+    ):
+        assert connection.exists("entries work too").data is False
+        assert 20 < hold.remaining <= 40
+        assert service.lock("nightly").try_acquire() is None
 
 
 def test_locks_with_many_ttls_take_few_connections_and_threads(store):
