@@ -72,6 +72,7 @@ class Call:
         "followers",
         "future",
         "has_own_timeout",
+        "is_cancelled",
         "is_wait",
         "link",
         "must_run_alone",
@@ -97,6 +98,7 @@ class Call:
         self.claim: Any = new_mutex()
         self.stage = Stage.NEW
         self.error: LailaError | None = None
+        self.is_cancelled = False
         self.must_run_alone = False
         self.pauses: Iterator[float] | None = None
         self.before: set[Call] = set()

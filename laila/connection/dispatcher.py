@@ -553,7 +553,8 @@ class Dispatcher:
         call.error = error
         now = time.monotonic()
         call.deadline.advance(call.progressed_at)
-        if self._has_ended or now + _TICK >= call.deadline.ends or not may_repeat(error, writes=call.writes):
+        is_over = self._has_ended or call.is_cancelled or now + _TICK >= call.deadline.ends
+        if is_over or not may_repeat(error, writes=call.writes):
             self._give_up(call, error)
             return
         if call.pauses is None:
@@ -667,6 +668,7 @@ class Dispatcher:
         future._run_callbacks()
 
     def _cancel(self, call: Call) -> None:
+        call.is_cancelled = True  # if a link is just handing it back, it is not sent again
         if call in self._calls and not call.future.done and call not in self._with_callers:
             self._give_up(call, DeadlineExceeded(f"{call.future.what}: its caller no longer waits"))
 
