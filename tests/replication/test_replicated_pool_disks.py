@@ -189,3 +189,12 @@ def test_a_damaged_table_without_space_for_its_copy_says_what_to_do(
     advice = "too full for a repaired copy; enlarge the disk"
     with pytest.raises(QuorumLost, match=advice), ReplicatedPool([replica], timeout=5) as reopened:
         list(reopened.keys())
+
+
+def test_a_replica_may_be_reached_through_a_symbolic_link(tmp_path):
+    (tmp_path / "real").mkdir()
+    (tmp_path / "link").symlink_to(tmp_path / "real")
+    with ReplicatedPool([tmp_path / "link" / name for name in "abc"], timeout=10) as pool:
+        pool["answer"] = 42
+    with ReplicatedPool([tmp_path / "real" / name for name in "abc"], timeout=10) as pool:
+        assert pool["answer"] == 42

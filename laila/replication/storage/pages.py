@@ -90,7 +90,8 @@ class _TableDatabase(apsw.Connection):
 def connect(path: Path, *, create: bool = False, verify: bool = True) -> apsw.Connection:
     """Open a database. With `verify`, its statements raise PageDamaged. All raise apsw.Error."""
     flags = apsw.SQLITE_OPEN_READWRITE | (apsw.SQLITE_OPEN_CREATE if create else 0)
-    database = _TableDatabase(os.fspath(path), flags, (_VERIFYING if verify else _TRUSTING).name)
+    # SQLite reports a symbolic link in the path with a code that a VFS in Python takes for an error.
+    database = _TableDatabase(os.path.realpath(path), flags, (_VERIFYING if verify else _TRUSTING).name)
     database.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, 1)
     database.file = path.stat()
     if create:
