@@ -128,6 +128,15 @@ class Call:
         return at if self.activity is None else max(at, self.activity.progressed_at)
 
     @property
+    def is_with_caller(self) -> bool:
+        """Whether its caller is running it now."""
+        if self.stage is not Stage.WITH_CALLER:
+            return False
+        if is_free := self.claim.acquire(False):
+            self.claim.release()
+        return not is_free
+
+    @property
     def may_have_run(self) -> bool:
         """Whether it is a write that is under way."""
         return self.writes and self.stage in (Stage.WITH_CALLER, Stage.WITH_WORKER, Stage.SENT)

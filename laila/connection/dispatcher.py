@@ -61,6 +61,10 @@ _QUICK_TICK = 0.005
 """The same during the first tick without a route, in which a new link or a new leader is usually ready."""
 _MAX_SCANNED = 64
 """With more new calls than this, a caller does not look among them for one that it would overtake."""
+_CROWD = 3
+"""With more unfinished calls than this, small writes are committed together."""
+_MAX_GROUPS = 2
+"""The most group commits at once. The writes that come meanwhile form the next one."""
 _LARGE = 1 << 20
 """A write of more bytes is left to the server's own timeout, because its upload reports no progress."""
 
@@ -97,6 +101,7 @@ class Dispatcher:
         self._pausing: dict[Call, float] = {}
         self._with_workers: set[Call] = set()
         self._busy_workers = 0
+        self._groups = 0
         self._sent_waits: set[Call] = set()
         self._awake_until = 0.0
         self._next_expiry = math.inf
@@ -161,10 +166,8 @@ class Dispatcher:
     def _reject_late(self) -> None:
         """Fail the calls that the dispatcher has not seen, or has left to their callers, when it was closed."""
         for call in (*list(self._new), *list(self._calls)):
-            if call.claim.acquire(False):
-                call.claim.release()
-                if not call.future.done and call.stage is not Stage.SENT:
-                    call.future.reject(self._closed_error(call))
+            if not (call.future.done or call.is_with_caller or call.stage is Stage.SENT):
+                call.future.reject(self._closed_error(call))
 
     def must_not_wait(self) -> bool:
         """Whether this thread is needed for the answers: it is laila's own, or in the middle of a call."""
@@ -188,13 +191,24 @@ class Dispatcher:
             )
         if until is None:
             self._habit.waits = True
-            if call.stage is _NEW and call.thread == threading.get_ident():
+            if self._is_crowded(call):
+                if self._groups < _MAX_GROUPS or not self._is_awake:  # otherwise the end of a commit wakes it
+                    self._wake()
+                future.block(None)
+            elif call.stage is _NEW and call.thread == threading.get_ident():
                 call.deadline.run(self._run_in_caller, call)
         if not future.done:
             self._wake()
             future.block(until)
-        if call in self._with_callers:
+        if call.followers:
             self._wake()
+
+    def _is_crowded(self, call: Call) -> bool:
+        """Whether this write had better share a commit with others, which costs less than one for each."""
+        if not call.writes or len(self._new) + len(self._calls) <= _CROWD:
+            return False
+        pool = self.route.pool()
+        return pool is not None and pool.commits_groups and attempts.may_join_group(call)
 
     def _run_in_caller(self, call: Call) -> None:
         future = call.future
@@ -341,7 +355,7 @@ class Dispatcher:
         if self._was_used:
             self._was_used = False
             self._awake_until = now + _AWAKE
-        if now < self._awake_until or self._with_callers or self._ready:
+        if now < self._awake_until or self._new or self._with_callers or self._ready:
             return self._work, _TICK
         self._is_awake = False
         if self._new:  # its caller has seen the thread awake
@@ -351,7 +365,10 @@ class Dispatcher:
         return None
 
     def _admit(self) -> None:
-        for call in list(self._new):
+        new = list(self._new)
+        while new and new[-1].is_with_caller:  # nothing waits for these
+            new.pop()
+        for call in new:
             if not call.future.done:
                 self._enter(call)
                 for earlier in self._order.enter(call):
@@ -422,7 +439,10 @@ class Dispatcher:
             is_routed = pool is not None or link is not None
             if pool is not None and not call.is_wait:
                 # A call that pauses keeps its worker, so a server that is down gets only a few attempts at a time.
-                if self._busy_workers + len(self._pausing) >= WORKERS:
+                is_groupable = pool.commits_groups and attempts.may_join_group(call)
+                if self._busy_workers + len(self._pausing) >= WORKERS or (
+                    is_groupable and self._groups >= _MAX_GROUPS
+                ):
                     break
             elif pool is None and (link is None or not link.has_capacity):
                 break
@@ -480,7 +500,8 @@ class Dispatcher:
             attempts.start_waiting(pool, self.route.name, call, self._readers, _watched)
             return
         calls = [call]
-        if pool.commits_groups and attempts.may_join_group(call):
+        is_group = pool.commits_groups and attempts.may_join_group(call)
+        if is_group:
             while self._ready and len(calls) < MAX_GROUP and attempts.may_join_group(self._ready[0]):
                 if not (other := self._ready.popleft()).future.done:
                     calls.append(other)
@@ -488,12 +509,13 @@ class Dispatcher:
             one.stage = Stage.WITH_WORKER
         self._with_workers.update(calls)
         self._busy_workers += 1
+        self._groups += is_group
         try:
-            self._workers.submit(partial(self._run_in_worker, pool, calls))
+            self._workers.submit(partial(self._run_in_worker, pool, calls, is_group))
         except RuntimeError:  # no thread can be started, as when the interpreter is exiting
-            self._run_in_worker(pool, calls)
+            self._run_in_worker(pool, calls, is_group)
 
-    def _run_in_worker(self, pool: Pool, calls: list[Call]) -> None:
+    def _run_in_worker(self, pool: Pool, calls: list[Call], is_group: bool) -> None:
         """Run one attempt, or a group commit. This is the only step that a worker takes."""
         first = calls[0]
         failure = None
@@ -510,14 +532,15 @@ class Dispatcher:
             with call.claim:  # the dispatcher may be giving it up
                 if not call.future.done:
                     call.future.resolve(value, callbacks=False)
-        self._tell(self._worker_ended, calls, failure)
+        self._tell(self._worker_ended, calls, is_group, failure)
         for call in answers:  # last, because one may wait for another call
             call.future._run_callbacks()
 
     # -- the end of an attempt --
 
-    def _worker_ended(self, calls: list[Call], failure: Exception | None) -> None:
+    def _worker_ended(self, calls: list[Call], is_group: bool, failure: Exception | None) -> None:
         self._busy_workers -= 1
+        self._groups -= is_group
         self._with_workers.difference_update(calls)
         for call in calls:
             if call.future.done:
