@@ -553,14 +553,16 @@ class Dispatcher:
                 self._ready.append(call)
 
     def _failed_on_link(self, call: Call, error: LailaError) -> None:
+        if not call.claim.acquire(
+            timeout=2 * _TICK
+        ):  # a caller that has sent it is about to stop reading the link
+            self._tell(self._failed_on_link, call, error)
+            return
+        call.claim.release()
+        self._admit()
+        self._review_callers()
         if call.future.done:
             return
-        if call in self._with_callers:
-            if not call.claim.acquire(timeout=2 * _TICK):  # it is about to stop reading the link
-                self._tell(self._failed_on_link, call, error)
-                return
-            call.claim.release()
-            self._with_callers.remove(call)
         self._sent_waits.discard(call)
         if isinstance(error, Closed) and call.is_wait:  # the node is stopping
             error = PeerLost(str(error), executed="no")
@@ -693,7 +695,9 @@ class Dispatcher:
     def _cancel(self, call: Call) -> None:
         call.is_cancelled = True  # if a link is just handing it back, it is not sent again
         if call in self._calls and not call.future.done and call not in self._with_callers:
-            self._give_up(call, DeadlineExceeded(f"{call.future.what}: its caller no longer waits"))
+            self._give_up(
+                call, DeadlineExceeded(f"{call.future.what}: its caller no longer waits; {call.outcome}")
+            )
 
     def _end_waits(self) -> None:
         for call in list(self._calls):

@@ -13,7 +13,7 @@ import pytest
 
 import laila
 from laila import Connection, Limits, Policy, constant
-from laila.errors import Closed, DeadlineExceeded, PeerLost, StorageError
+from laila.errors import Busy, Closed, DeadlineExceeded, PeerLost, StorageError
 from laila.net.network import Network
 from laila.pools import SqlitePool
 from tests.peering.support import SECRET
@@ -143,6 +143,23 @@ def test_calls_beyond_the_capacity_of_a_link_wait_without_blocking_their_caller(
     start_node()
     assert [write.exception for write in writes] == [None] * 3
     assert connection.remember(nickname="c").data == 0
+
+
+def test_a_refused_write_of_a_waiting_caller_is_sent_again_once(connection, start_node, monkeypatch):
+    stored = []
+    put = SqlitePool.put
+
+    def refuse_every_other(pool, key, record):
+        stored.append(key)
+        if len(stored) % 2:
+            raise Busy("not now")
+        put(pool, key, record)
+
+    start_node()
+    connection.memorize(constant(0)).wait()
+    monkeypatch.setattr(SqlitePool, "put", refuse_every_other)
+    ids = [connection.memorize(constant(number)).wait() for number in range(20)]
+    assert stored == [key for key in ids for _ in range(2)]
 
 
 def test_a_watch_outlasts_an_outage_that_is_longer_than_the_timeout(
