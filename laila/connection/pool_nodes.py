@@ -55,7 +55,7 @@ from laila.net.remote_nodes import LinkedNode
 from laila.net.transport.link import Link
 from laila.pools.backend import is_transient
 from laila.replication.addresses import DEFAULT_POOL, NodesAddress, is_usable, node_address, split_node
-from laila.replication.client import Client
+from laila.replication.client import Client, end_feeds
 from laila.replication.links import Links, StillConnecting
 from laila.replication.remote import RemoteTransport
 from laila.replication.served_names import pools_of, refuse_replica
@@ -371,7 +371,7 @@ class PoolNodes:
     def _close_replicas(self) -> None:
         if self._replicas is not None and self._client is not None:
             self._replicas.close()
-            self._client.end_feeds()
+            end_feeds(self._client)
         self._replicas = None
         self._client = None
 

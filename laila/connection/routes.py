@@ -17,7 +17,7 @@ from laila.net.limits import client_limits
 from laila.pools.backend import is_transient
 from laila.pools.base import Pool
 from laila.replication.addresses import NodesAddress, replicas_command
-from laila.replication.client import Client
+from laila.replication.client import Client, end_feeds
 from laila.replication.pool import ReplicatedPool
 from laila.system.runtime import forks
 from laila.trust.identity import Identity
@@ -204,5 +204,5 @@ class NodesRoute(Route):
     def _close_replicated(self) -> None:
         if self._replicated is not None:
             client, pool = self._replicated
-            client.end_feeds()
+            end_feeds(client)
             pool.close()

@@ -385,6 +385,8 @@ class Network(Completable, Generic[Peer]):
             # The program dialed the same address again. The newest dialer keeps the link; the others would open more
             # links.
             for other in self.dialers:
+                if other.link is not None and other.link.state in (LinkState.HANDSHAKE, LinkState.HELLO):
+                    continue  # the other side may have taken that link already, and given up this one for it
                 is_same = (other.peer_id, other.address) == (source.peer_id, source.address)
                 if is_same and other is not source and not other.is_permanent:
                     self.forget_dialer(other)

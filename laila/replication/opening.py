@@ -14,7 +14,7 @@ from laila.net.owners import NetworkOwner, network_of
 from laila.replication import timeouts
 from laila.replication.addresses import Replicas, addresses_of, is_node, replicas_command
 from laila.replication.admin import Admin
-from laila.replication.client import Client
+from laila.replication.client import Client, end_feeds
 from laila.replication.local import LocalTransport
 from laila.replication.protocol import ANY, View
 from laila.replication.raft.messages import Membership, membership_from_wire
@@ -186,7 +186,7 @@ class ForkSafeClient:
     def close(self) -> None:
         if self._owned and not self.closed and self._pid == os.getpid():
             self._client.transport.close()
-            self._client.end_feeds()
+            end_feeds(self._client)
         self.closed = True
 
     def _open(self, policy: NetworkOwner | None, *, create: bool, store: str = "") -> None:

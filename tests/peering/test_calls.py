@@ -34,7 +34,7 @@ from laila.macros.defaults import DefaultPolicy
 from laila.net.futures import Future
 from laila.net.limits import Limits
 from laila.net.transport import multiplexer
-from laila.net.transport.call_order import EntryOrder, OrderedCall, PendingCall
+from laila.net.transport.call_order import CallOrder, OrderedCall, PendingCall
 from laila.net.transport.reactor import Reactor
 from laila.net.wire.messages import Opcode, pack
 from laila.peering.peer import Peer
@@ -158,7 +158,7 @@ class Answer:
 
 def test_calls_wait_for_earlier_ones_on_each_of_their_entries() -> None:
     """A large one in between stops the others again, and one that cannot be sent does not."""
-    order, went = EntryOrder(), []
+    order, went = CallOrder(), []
     receivers: dict[str, PendingCall] = {}
 
     def submit(name: str, ids: str, *, large: bool = False, error: LailaError | None = None) -> Answer:

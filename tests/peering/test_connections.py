@@ -13,6 +13,7 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -24,6 +25,7 @@ from laila.net import network
 from laila.net.dialer import Dialer, DialerState
 from laila.net.transport import tls
 from laila.net.transport.link import Link
+from laila.net.transport.multiplexer import LinkState
 from laila.net.transport.reactor import Patrol, Reactor
 from laila.trust.identity import Identity
 from laila.trust.secret import new_secret
@@ -74,6 +76,24 @@ def test_a_permanent_dialer_outlasts_a_later_one_of_its_address() -> None:
             return configured.attempts > attempts
 
         wait_until(is_dialed_again)
+
+
+def test_a_dialer_is_not_dropped_in_the_middle_of_its_handshake():
+    """The other side may have taken that link already, and given up the first one for it."""
+    with node("hub") as (hub, listener), DefaultPolicy(limits=FAST) as policy:
+        communication = policy.communication
+        first = communication.maintain("127.0.0.1", listener.port, SECRET, permanent=True)
+        wait_until(lambda: first.state is DialerState.UP)
+        with communication.paused():
+            second = communication.maintain("127.0.0.1", listener.port, SECRET)
+            second.peer_id = hub.global_id  # as after a lost link, when both dial again
+            second.link = SimpleNamespace(state=LinkState.HELLO)
+            communication.opened(first.link)
+            is_dropped = second.closed
+            second.link = None
+        assert not is_dropped
+        wait_until(lambda: second.state is DialerState.UP)
+        assert policy.global_id in hub.peers
 
 
 def test_a_port_that_says_nothing_is_dialed_again() -> None:
