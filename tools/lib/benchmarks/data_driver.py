@@ -18,7 +18,6 @@ from typing import Any
 import numpy as np
 
 import laila
-from laila.system.memory import buffers
 
 from . import data_values, memory
 from .contender import load
@@ -42,7 +41,9 @@ class Laila:
         return entry.data
 
     def receive(self, entry: Any) -> Any:
-        return entry.record.head, tuple(map(buffers.copy, entry.record.buffers))
+        # NumPy copies, because `--against` runs this driver on builds with other internal modules.
+        copies = (np.frombuffer(buffer, np.uint8).copy().data for buffer in entry.record.buffers)
+        return entry.record.head, tuple(copies)
 
     def read_received(self, record: Any) -> Any:
         return laila.codec.decode(record)[-1]
