@@ -38,6 +38,7 @@ class Timers:
 
     def call_later(self, seconds: float, call: Callable[[], object]) -> Callable[[], None]:
         """Schedule a call, and return the function that cancels it. Raises Busy if no thread can be started."""
+        forks.notice_fork()  # noticed later, it would drop this timer
         number = next(self._numbers)
         if not self._running and self._is_green != threads_are_green():
             self.leave_to_parent()  # a lock from before gevent's patch would not tell its greenlets apart
