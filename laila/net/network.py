@@ -137,7 +137,7 @@ class Network(Completable, Generic[Peer]):
         if listener is None:
             raise BadConfig(f"{protocol!r} was not added here")
         self._run(listener.close)
-        for link, source in list(self._links.items()):
+        for link, source in self._links.copy().items():
             if source is listener:
                 self._close_link(link)
 
@@ -461,7 +461,7 @@ class Network(Completable, Generic[Peer]):
 
     def _tick(self) -> None:
         now = time.monotonic()
-        for link, source in list(self._links.items()):
+        for link, source in self._links.copy().items():
             link.tick(now)
             held = source.context.keyring.secrets
             if link.state is LinkState.OPEN and held != link.credentials.secrets:

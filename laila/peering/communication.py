@@ -271,5 +271,5 @@ class Communication(Network[Peer]):
         return source is not None and any(
             source.context.keyring.secrets[0] in server.context.keyring.secrets
             and (listener.allow is None or node_id in listener.allow)
-            for listener, server in list(self._listeners.items())
+            for listener, server in self._listeners.copy().items()
         )

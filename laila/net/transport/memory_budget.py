@@ -131,7 +131,7 @@ class MemoryBudget:
     def _heads(self) -> list[tuple[Hashable, _Waiter]]:
         """Return the key and the first waiter of each queue, oldest first."""
         heads = []
-        for key, queue in list(self._waiting.items()):
+        for key, queue in self._waiting.copy().items():
             while queue and not queue[0].wanted():
                 queue.popleft()
             if queue:

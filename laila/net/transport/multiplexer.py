@@ -449,12 +449,12 @@ class Multiplexer(Channel):
         return False
 
     def _requests_of(self, future: Future | PendingCall) -> list[int]:
-        # `CallOrder` wraps a large call.
-        return [number for number, (call, _) in list(self.pending.items()) if unwrapped(call) is future]
+        # `CallOrder` wraps a large call. Unlike `list(items())`, a copy lets no other thread run halfway through.
+        return [number for number, (call, _) in self.pending.copy().items() if unwrapped(call) is future]
 
     def end_long_polls(self) -> None:
         """Fail the calls that only wait for a write, so that they do not delay a shutdown."""
-        for request_id, (call, _) in list(self.pending.items()):
+        for request_id, (call, _) in self.pending.copy().items():
             if is_long_poll(call) and self.withdraw(request_id) is not None:
                 call.failed(Closed("the node was closed while this call waited for a write"))
 
@@ -740,7 +740,7 @@ class Multiplexer(Channel):
         if self.session.receiving:
             self.review_bodies()
         with self.lock:
-            for request_id, activity in list(self.activities.items()):
+            for request_id, activity in self.activities.copy().items():
                 if activity.has_advanced(since):
                     self.session.report_progress(request_id)
             self._renew_offers_locked(since, now)
@@ -771,7 +771,7 @@ class Multiplexer(Channel):
         """Fail the calls without progress. `delay` is how long a message may be on its way at present."""
         timeout = self.limits.request_timeout
         waits = self._receiving_since[0] < now
-        for request_id, (call, deadline) in list(self.pending.items()):
+        for request_id, (call, deadline) in self.pending.copy().items():
             age = now - self._renewed.get(request_id, deadline - timeout)
             if age >= timeout + delay:
                 self._give_up(request_id, f"{self.where()} gave no answer in time")
