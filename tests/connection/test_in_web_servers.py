@@ -21,18 +21,18 @@ pytestmark = [pytest.mark.real, DATA_PACKAGES]
 PROGRAMS = {block.section: block.text for block in pages.blocks("docs/library/workers.md")}
 USED_BEFORE_THE_FORK = "\ncluster.exists('settings').wait()\n"
 GUNICORN = f"{sys.executable} -m gunicorn --workers=2 --timeout=120 --preload --bind=fd://{{}}"
+UWSGI = (
+    "uwsgi --plugin python3 --http-socket fd://{} --master --processes 2 --threads 2 --die-on-term "
+    f"--module web:app --virtualenv {sys.prefix}"
+)
 SERVERS = {
     "gunicorn-threads": (f"{GUNICORN} --threads=4 web:app", "gunicorn", USED_BEFORE_THE_FORK),
     "gunicorn-gevent": (f"{GUNICORN} -k gevent web:app", "gunicorn", ""),
     "gunicorn-gevent-used": (f"{GUNICORN} -k gevent web:app", "gunicorn", USED_BEFORE_THE_FORK),
     "uvicorn": (f"{sys.executable} -m uvicorn --fd={{}} --lifespan=off web:app", "uvicorn", ""),
-    "uwsgi": (
-        "uwsgi --plugin python3 --http-socket fd://{} --master --processes 2 --threads 2 --die-on-term "
-        "--skip-atexit-teardown "
-        f"--module web:app --virtualenv {sys.prefix}",
-        "gunicorn",
-        USED_BEFORE_THE_FORK,
-    ),
+    "uwsgi": (UWSGI, "gunicorn", ""),
+    # uWSGI forks without holding the GIL, so a worker hangs if a thread of the master holds it at that moment.
+    "uwsgi-used": (f"{UWSGI} --lazy-apps", "gunicorn", USED_BEFORE_THE_FORK),
 }
 
 
@@ -45,7 +45,7 @@ def group(tmp_path_factory):
 @pytest.mark.parametrize("server", SERVERS)
 def test_every_visit_is_counted_once(group, server, tmp_path):
     command, section, addition = SERVERS[server]
-    if server == "uwsgi" and not (shutil.which("uwsgi") and sys.base_prefix == "/usr"):
+    if server.startswith("uwsgi") and not (shutil.which("uwsgi") and sys.base_prefix == "/usr"):
         pytest.skip("Debian's uWSGI needs Debian's Python")
     nodes, cluster = group
     (tmp_path / "web.py").write_text(PROGRAMS[section] + addition)
