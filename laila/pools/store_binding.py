@@ -80,7 +80,8 @@ class StoreBinding:
         found = table_id(*read([ID_KEY]))
         if own and found != own:
             keys = restore_keys({own, *self._former_ids}, found, self.application)
-            if not any(read(list(map(record_key, keys)))):
+            # One key at a time: S3 reads several in threads of their own, and each of those would start a check.
+            if not any(read([record_key(key)])[0] for key in keys):
                 self.doubt()
                 raise StorageError(other_store(self._where()), reason="ESTALE", executed="no")
             log.info("%s has a new store, restored from a backup; going on with that one", self._where())
