@@ -21,6 +21,7 @@ from tests.coordination.storages import POSTGRES, REDIS, S3, opened_storage
 from tests.peering.support import SECRET, node
 from tests.support.forked import Forked
 from tests.support.lossy_proxy import LossyProxy
+from tests.support.pauses import pause
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.linux]
@@ -125,7 +126,7 @@ def test_a_worker_that_holds_the_gil_keeps_its_task(make: Make, storage: str, pl
     with busy, contextlib.ExitStack() as stack:
         stack.callback(busy.kill)
         pid = int(busy.stdout.readline())
-        os.kill(pid, signal.SIGSTOP)
+        pause(pid)
         await_status("open")
         os.kill(pid, signal.SIGCONT)
         wait_until(lambda: not other.get_active_agents())

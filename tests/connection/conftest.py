@@ -1,8 +1,9 @@
 """Real nodes and servers for the tests of this directory."""
 
+import os
 import signal
 from collections.abc import Callable
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass
 
 import psutil
@@ -12,6 +13,7 @@ import laila
 from tests.locks.servers import DurablePostgresServer, started
 from tests.node.conftest import cluster, nodes
 from tests.node.replicated_nodes import configure, start
+from tests.support.pauses import pause
 from tests.support.running_nodes import Nodes
 
 __all__ = ["cluster", "nodes"]
@@ -30,14 +32,16 @@ class Store:
 
     @contextmanager
     def paused(self):
-        processes = list(map(psutil.Process, self.pids()))
+        pids = self.pids()
         try:
-            for process in processes:
-                process.send_signal(signal.SIGSTOP)
+            for pid in pids:
+                with suppress(ProcessLookupError):  # PostgreSQL has a process for each connection
+                    pause(pid)
             yield
         finally:
-            for process in processes:
-                process.send_signal(signal.SIGCONT)
+            for pid in pids:
+                with suppress(ProcessLookupError):
+                    os.kill(pid, signal.SIGCONT)
 
 
 @pytest.fixture(scope="module", params=["replicas", "node", "postgres"])

@@ -34,7 +34,7 @@ def test_queued_calls_fail_together(store):
             began = time.monotonic()
             calls = [connection.memorize(constant(number, nickname="queued")) for number in range(20)]
             calls += [connection.remember(f"other-{number}") for number in range(200)]
-            assert all(isinstance(call.exception, LailaError) for call in calls)
+            assert [call for call in calls if not isinstance(call.exception, LailaError)] == []
             assert 1.9 <= time.monotonic() - began < 9
             assert {call.exception.executed for call in calls[1:20]} == {"no"}
         warm(connection)

@@ -18,6 +18,7 @@ from laila.errors import Closed, LimitExceeded, LockReentered
 from laila.locks import connect
 from laila.replication.pool import ReplicatedBackend
 from tests.support.lossy_proxy import LossyProxy
+from tests.support.pauses import pause
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.real
@@ -194,7 +195,7 @@ for _ in range(2):
             assert program.stdout.readline() == "None\n"
             peer = observer.peers[observer.add_peer(node, store.secret)]
             name = f"laila-client-{program.pid}"
-            program.send_signal(signal.SIGSTOP)
+            pause(program.pid)
             gateway.cut()
             wait_until(lambda: all(link["state"] != "up" for link in peer.peers if link["peer_name"] == name))
             gateway.heal()

@@ -5,7 +5,6 @@ Run as `python locker.py URL NODE`. Other processes are the point of a lock, so 
 
 from __future__ import annotations
 
-import contextlib
 import json
 import os
 import select
@@ -17,6 +16,7 @@ from pathlib import Path
 from typing import Any, Self
 
 from tests.support.forked import Forked
+from tests.support.pauses import pause
 
 WAIT_TIMEOUT = 60.0
 """Seconds after which an answer of another process is overdue."""
@@ -70,13 +70,7 @@ class Locker:
 
     def stop(self) -> None:
         """SIGSTOP: no thread of it does anything any more, and its locks stay."""
-        os.kill(self.pid, signal.SIGSTOP)
-        until = time.monotonic() + WAIT_TIMEOUT
-        for stat in Path(f"/proc/{self.pid}/task").glob("*/stat"):
-            with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # the thread has just ended
-                while stat.read_text().rsplit(")", 1)[1].split()[0] not in "Tt":
-                    assert time.monotonic() < until
-                    time.sleep(0.005)
+        pause(self.pid)
 
     def go_on(self) -> None:
         os.kill(self.pid, signal.SIGCONT)

@@ -37,6 +37,7 @@ from cryptography.x509.oid import NameOID
 
 from laila.servers.server_address import with_options
 from tests.support.memory_disk import memory_directory
+from tests.support.pauses import pause
 from tests.support.ports import free_port
 from tests.support.waiting import wait_until
 
@@ -122,9 +123,10 @@ class Server:
             children = Path(f"/proc/{pid}/task/{pid}/children").read_text().split()
         for each in (pid, *map(int, children)):
             with contextlib.suppress(ProcessLookupError, FileNotFoundError):
-                os.kill(each, number)
                 if number == signal.SIGSTOP:
-                    _until_stopped(each)
+                    pause(each)
+                else:
+                    os.kill(each, number)
 
     def stop(self) -> None:
         """End the process as if its machine had lost power; its data stay."""
@@ -369,18 +371,6 @@ def _scram_verifier(password: str) -> str:
     server_key = hmac.digest(salted, b"Server Key", "sha256")
     parts = [base64.b64encode(part).decode() for part in (salt, stored_key, server_key)]
     return "SCRAM-SHA-256$1:{}${}:{}".format(*parts)
-
-
-def _until_stopped(pid: int) -> None:
-    """A signal is under way for a moment, and each thread of a process stops for itself."""
-    until = time.monotonic() + WAIT_TIMEOUT
-    tasks = Path(f"/proc/{pid}/task")
-    while any(
-        task.joinpath("stat").read_text().rpartition(")")[2].split()[0] not in "TtZ"
-        for task in tasks.iterdir()
-    ):
-        assert time.monotonic() < until
-        time.sleep(0.005)
 
 
 def certify(folder: Path) -> tuple[Path, Path]:

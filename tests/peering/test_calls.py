@@ -41,6 +41,7 @@ from laila.peering.peer import Peer
 from laila.pools import MemoryPool
 from tests.peering.support import FAST, IMPATIENT, SECRET, child, held_up, node
 from tests.support.effort import amount
+from tests.support.pauses import pause
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.real
@@ -329,7 +330,7 @@ def test_a_listener_to_events_that_raises_harms_nobody(capfd: pytest.CaptureFixt
     with node("a") as (a, _), child() as (process, port):
         a.communication.events.subscribe(lambda kind, fields: 1 / 0)
         peer = a.peers[a.communication.add_tcpip_peer("127.0.0.1", port, SECRET)]
-        os.kill(process.pid, signal.SIGSTOP)
+        pause(process.pid)
         calls = [peer.keys("store") for _ in range(5)]
         process.kill()
         assert all(isinstance(call.exception, PeerLost) or call.data == [] for call in calls)

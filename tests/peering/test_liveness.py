@@ -17,26 +17,17 @@ from laila.macros.defaults import DefaultPolicy
 from laila.net.limits import Limits
 from laila.net.wire import session
 from tests.peering.support import FAST, IMPATIENT, SECRET, child, node
+from tests.support.pauses import pause
 from tests.support.ports import free_port
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.real
 
 
-def freeze(pid: int) -> None:
-    """Stop a process, and see that all of it stands still."""
-    os.kill(pid, signal.SIGSTOP)
-    try:
-        assert os.WIFSTOPPED(os.waitpid(pid, os.WUNTRACED)[1])  # reported when its last thread has stopped
-    except ChildProcessError:  # on Linux it is a child of the fork server
-        threads = Path(f"/proc/{pid}/task")
-        wait_until(lambda: all("(stopped)" in status.read_text() for status in threads.glob("*/status")))
-
-
 def test_a_killed_peer_is_seen_at_once_and_calls_in_flight_fail() -> None:
     with node("a") as (a, _), child() as (process, port):
         peer = a.peers[a.communication.add_tcpip_peer("127.0.0.1", port, SECRET)]
-        freeze(process.pid)
+        pause(process.pid)
         calls = [peer.remember("x", pool_nickname="store") for _ in range(50)]
         assert peer.link is not None
         peer.link.flush()  # small calls are collected for some milliseconds, and would count as not sent
@@ -57,7 +48,7 @@ def test_a_frozen_peer_is_taken_for_dead_in_time() -> None:
     """The kernel keeps a stopped process' connection alive; the node does not wait for it."""
     with node("a", limits=IMPATIENT) as (a, _), child() as (process, port):
         peer = a.peers[a.communication.add_tcpip_peer("127.0.0.1", port, SECRET)]
-        freeze(process.pid)
+        pause(process.pid)
         started = time.monotonic()
         call = peer.remember("x", pool_nickname="store")
         assert isinstance(call.exception, PeerLost)
@@ -104,7 +95,7 @@ def test_one_dead_peer_does_not_disturb_the_others() -> None:
     with node("a", limits=long_timeouts) as (a, _), child() as (dying, port_1), child() as (_, port_2):
         frozen = a.peers[a.communication.add_tcpip_peer("127.0.0.1", port_1, SECRET)]
         healthy = a.peers[a.communication.add_tcpip_peer("127.0.0.1", port_2, SECRET)]
-        freeze(dying.pid)
+        pause(dying.pid)
         waits = frozen.keys("store")
         for _ in range(1000):
             healthy.keys("store").wait(60)
@@ -116,7 +107,7 @@ def test_one_dead_peer_does_not_disturb_the_others() -> None:
 def test_a_callers_timeout_leaves_the_link_alone() -> None:
     with node("a") as (a, _), child() as (process, port):
         peer = a.peers[a.communication.add_tcpip_peer("127.0.0.1", port, SECRET)]
-        freeze(process.pid)
+        pause(process.pid)
         call = peer.keys("store")
         with pytest.raises(DeadlineExceeded, match="keys: no answer within 0.1 s"):
             call.wait(0.1)

@@ -16,6 +16,7 @@ from laila.errors import LailaError
 from laila.node.settings import ListenAddress
 from laila.trust.secret import new_secret
 from tests.support import forked
+from tests.support.pauses import pause
 from tests.support.ports import free_port
 from tests.support.waiting import wait_until
 
@@ -108,7 +109,10 @@ class Running:
 
     def signal(self, number: signal.Signals) -> None:
         assert self.process is not None
-        self.process.send_signal(number)
+        if number == signal.SIGSTOP:
+            pause(self.process.pid)
+        else:
+            self.process.send_signal(number)
 
     def wait(self, seconds: float = 60.0) -> int:
         """The exit code."""

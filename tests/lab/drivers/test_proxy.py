@@ -18,6 +18,7 @@ import pytest
 
 from laila.errors import BadConfig, LabError
 from laila.lab.drivers.process.proxy_control import CONTROL, ProxyControlClient, start_proxy
+from tests.support.pauses import pause
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.real
@@ -349,7 +350,7 @@ def test_a_connection_that_is_made_as_the_link_is_cut_is_not_read(links: Carried
     cutting = threading.Thread(target=links.control._request, args=("rule",), kwargs={
         "rule": "cut", "pairs": BOTH[:1], "drop": True,
     })  # fmt: skip
-    os.kill(links.process.pid, signal.SIGSTOP)
+    pause(links.process.pid)
     try:
         cutting.start()
         time.sleep(0.1)

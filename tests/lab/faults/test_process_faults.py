@@ -23,6 +23,7 @@ from laila.lab.faults.schedule import FaultSpec
 from laila.lab.topology import Topology
 from tests.support import fault_holder
 from tests.support.fault_conformance import SEED, FaultConformance, beginning
+from tests.support.pauses import pause
 from tests.support.tiny_labs import tiny
 from tests.support.waiting import wait_until
 
@@ -126,7 +127,7 @@ class TestLifeOfProcesses(LifeFaults):
     ) -> None:
         """The node was asked to end, and takes its time; the ledger alone knows that it must be started again."""
         before = process_tree(driver, "node1")[0]
-        os.kill(before.pid, signal.SIGSTOP)
+        pause(before.pid)
         with beginning(driver, "restart:grace=60@node1") as controller:
             wait_until(lambda: _asked_to_end(before.pid), "node1 to be asked to end", 60)
             os.killpg(controller.pid, number)

@@ -17,7 +17,7 @@ from laila.maif import create_maif, load_maif
 from laila.stores.shared import SharedArtifactStore
 from tests.locks.servers import RedisServer, running
 from tests.stores.shared.child import Child
-from tests.support.waiting import wait_until
+from tests.support.pauses import pause
 
 pytestmark = pytest.mark.real
 
@@ -63,10 +63,8 @@ def redis(server: RedisServer, request: pytest.FixtureRequest) -> str:
 
 @contextlib.contextmanager
 def stopped(child: Child) -> Iterator[None]:
-    status = Path(f"/proc/{child.process.pid}/stat")
-    child.process.send_signal(signal.SIGSTOP)
+    pause(child.process.pid)
     try:
-        wait_until(lambda: status.read_text().rpartition(")")[2].split()[0] == "T")
         yield
     finally:
         child.process.send_signal(signal.SIGCONT)
