@@ -12,7 +12,7 @@ from laila import constant
 from laila.connection.opening import open_pool
 from laila.errors import LailaError, StorageError
 from laila.pools import PostgresPool, RedisPool, S3Pool
-from laila.pools.store_binding import ID_KEY
+from laila.pools.store_binding import ID_KEY, StoreBinding
 from tests.coordination.storages import POSTGRES, REDIS, S3, SEAWEEDFS, opened_storage
 from tests.locks.servers import DurablePostgresServer, RedisServer, started
 from tests.node.replicated_nodes import address_of, lose_disk, run, start
@@ -269,3 +269,27 @@ def test_the_first_check_of_the_store_waits_for_no_lock(kind, tmp_path):
     """It happens within the pool's preparation, whose lock it needs too."""
     with opened_storage(kind, tmp_path) as address, laila.connect(f"{address}&timeout=3600") as connection:
         assert connection.memorize(constant(1, nickname="first")).wait(60)
+
+
+def test_a_check_of_the_store_starts_no_further_checks(monkeypatch):
+    """S3 reads several keys in threads of their own, each of which is a request."""
+    monkeypatch.setattr("laila.pools.store_binding.MAX_AGE", 0.0)
+    binding = StoreBinding(lambda: "the bucket")
+    binding.note("ours")
+    binding.application = "shop"
+    reads = []
+
+    def read_one(key):
+        reads.append(key)
+        assert len(reads) < 20
+        binding.check_if_due(read)
+
+    def read(keys):
+        if len(keys) == 1:
+            return [read_one(keys[0])]
+        with ThreadPoolExecutor() as threads:
+            return list(threads.map(read_one, keys))
+
+    with pytest.raises(StorageError, match="the bucket"):
+        binding.check_if_due(read)
+    assert len(reads) == len(set(reads)) > 2
