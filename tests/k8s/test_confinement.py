@@ -281,9 +281,14 @@ def test_nothing_is_installed_where_a_policy_has_no_effect(tmp_path, monkeypatch
         assert kubectl("get", "deployments", "-n", lab.driver.namespace, "-o", "name") == ""
 
 
-def test_nothing_is_installed_if_a_pod_has_the_network_of_its_machine(tmp_path):
-    shape = topology(tmp_path, workload("web") + workload("upload", hostNetwork=True))
+@pytest.mark.parametrize("way", ["`hostNetwork`", "a machine from which"])
+def test_nothing_is_installed_if_a_pod_would_reach_its_machine(tmp_path, way):
+    machine = kubectl("get", "nodes", "-o", "jsonpath={.items[0].status.addresses[0].address}")
+    pod = {"hostNetwork": True}
+    if way != "`hostNetwork`":
+        pod = {"hostAliases": [{"ip": machine, "hostnames": ["bucket"]}]}
+    shape = topology(tmp_path, workload("web") + workload("upload", **pod))
     with LabController(shape, RunOptions(directory=tmp_path)) as lab:
-        with pytest.raises(BadConfig, match=r'`hostNetwork`.* `unconfined = \["deployment/upload"\]`'):
+        with pytest.raises(BadConfig, match=rf'{way}.* `unconfined = \["deployment/upload"\]`'):
             lab.start()
         assert lab.driver.leftovers() == []

@@ -8,7 +8,13 @@ import itertools
 import pytest
 import yaml
 
-from laila.lab.drivers.kubernetes.egress_policies import api_access, post_renderer, rules, ways_out
+from laila.lab.drivers.kubernetes.egress_policies import (
+    api_access,
+    own_machine,
+    post_renderer,
+    rules,
+    ways_out,
+)
 from laila.lab.drivers.kubernetes.entrances import matches
 from laila.lab.topology.destinations import Destination
 
@@ -159,6 +165,38 @@ def test_the_ways_past_the_policies_are_found(objects, way):
     found = "".join(ways_out.find(objects, [("v1", "APIService"), ("v1", "StorageClass")]).values())
     assert found.startswith(way)
     assert bool(found) == bool(way)
+
+
+def with_variable(**variable):
+    return resource("Pod", spec={"containers": [{"image": "app", "env": [{"name": "TARGET", **variable}]}]})
+
+
+@pytest.mark.parametrize(
+    ("one", "way"),
+    [
+        (with_variable(valueFrom={"fieldRef": {"fieldPath": "status.hostIP"}}), "reads `status.hostIP`"),
+        (with_variable(valueFrom={"fieldRef": {"fieldPath": "status.podIP"}}), ""),
+        (with_variable(value="postgresql://app@10.0.0.5/shop"), "names 10.0.0.5, a machine"),
+        (with_variable(value="http://[fd00::5]:9000"), "names fd00::5, a machine"),
+        (with_variable(value="http://10.0.0.50:9000"), ""),
+        (with_variable(value="10.0.0.6:5432"), ""),
+        (resource("ConfigMap", data={"app.ini": "host = Worker.example.com"}), "names worker.example.com"),
+        (resource("Pod", spec={"hostAliases": [{"ip": "10.0.0.5", "hostnames": ["db"]}]}), "names 10.0.0.5"),
+        (resource("EndpointSlice", endpoints=[{"addresses": ["10.0.0.5"]}]), "names 10.0.0.5"),
+    ],
+)
+def test_the_ways_to_a_pods_own_machine_are_found(one, way):
+    machines = {"10.0.0.5", "10.0.0.6", "fd00::5", "worker.example.com"}
+    found = "".join(own_machine.find([one], machines, [Destination("10.0.0.6", 5432)]).values())
+    assert found.startswith(way)
+    assert bool(found) == bool(way)
+
+
+@pytest.mark.parametrize(
+    ("address", "counts"), [("10.9.9.9", True), ("127.0.0.1", False), ("8.8.8.8", False)]
+)
+def test_any_private_address_may_be_a_machine_if_they_cannot_be_listed(address, counts):
+    assert bool(own_machine.find([with_variable(value=f"{address}:80")], None, [])) == counts
 
 
 def test_the_api_server_is_open_to_all_pods_only_if_an_operator_may_add_some():

@@ -18,7 +18,7 @@ from laila.lab.drivers.base import Driver, record
 from laila.lab.drivers.deployment import REAL_STORAGE_OPTION, note_written, uses_real_storage
 from laila.lab.drivers.kubernetes import manifests, pod_status, references
 from laila.lab.drivers.kubernetes.cluster import spec_of
-from laila.lab.drivers.kubernetes.egress_policies import cluster_rights, post_renderer, ways_out
+from laila.lab.drivers.kubernetes.egress_policies import cluster_rights, own_machine, post_renderer, ways_out
 from laila.lab.drivers.kubernetes.egress_policies.policies import EgressPolicies
 from laila.lab.drivers.kubernetes.manifests import ClusterTools, Object
 from laila.lab.drivers.kubernetes.pods import NodePods
@@ -119,9 +119,10 @@ class RunNamespace:
     def _require_confinable(self, objects: Sequence[Object], scopes: Collection[tuple[str, str]]) -> None:
         topology = self._driver.topology
         if not topology.reaches_everything:
-            found = ways_out.find(objects, scopes) | cluster_rights.ways_out(
-                self._cluster, self._name, objects
-            )
+            machines = own_machine.machine_addresses(self._cluster)
+            found = own_machine.find(objects, machines, topology.destinations)
+            found |= ways_out.find(objects, scopes)
+            found |= cluster_rights.ways_out(self._cluster, self._name, objects)
             confinement.require_confinable(topology, found)
 
     def _install_chart(self, of_chart: Sequence[Object], allowed: Sequence[Object]) -> None:

@@ -78,7 +78,7 @@ def _through_api(resource: Object, objects: Sequence[Object]) -> Iterator[str]:
         is_outside = resource["kind"] == "ClusterRoleBinding"
         if way := api_access.excess(resource, objects, is_outside=is_outside):
             yield way
-    if any(api_access.is_credential(text) for text, _ in _settings([resource])):
+    if any(api_access.is_credential(text) for text, _ in settings([resource])):
         yield "has a kubeconfig or a token for a cluster"
 
 
@@ -99,7 +99,7 @@ def named_outside(objects: Sequence[Object]) -> list[Destination]:
         if one["kind"] == "Service" and not any(nested(one, "externalName"))
     }
     named = [Destination(spec["externalName"]) for spec in nested(objects, "externalName")]
-    for text, is_secret in _settings(objects):
+    for text, is_secret in settings(objects):
         addresses = _URL.findall(_BUCKET.sub("", text))
         if not is_secret and (match := _ADDRESS.fullmatch(text)):  # a password may look like that
             addresses.append(match.groups())
@@ -108,7 +108,7 @@ def named_outside(objects: Sequence[Object]) -> list[Destination]:
     return [one for one in dict.fromkeys(named) if not _is_inside(one.host, services)]
 
 
-def _settings(objects: Sequence[Object]) -> Iterator[tuple[str, bool]]:
+def settings(objects: Sequence[Object]) -> Iterator[tuple[str, bool]]:
     """Yield each text that a pod is given, and whether it is secret."""
     for resource in objects:
         if resource["kind"] == "Secret":
