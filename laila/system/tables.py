@@ -15,6 +15,7 @@ from types import UnionType
 from typing import Any, TypeVar, get_args, get_origin, get_type_hints
 
 from laila.errors import BadConfig, BadValue
+from laila.system.files.text_files import InputTooLarge
 
 T = TypeVar("T")
 _types = functools.cache(get_type_hints)
@@ -82,11 +83,11 @@ def parse_toml(text: str, source: str) -> dict[str, Any]:
     """Parse TOML. Raises BadConfig with `source` and the line of the error."""
     if deep := re.search(_DEEP_KEY, text):
         line = text.count("\n", 0, deep.end()) + 1
-        raise BadConfig(f"{source}:{line}: a key has more than {MAX_KEY_PARTS} parts; use flat tables")
+        raise InputTooLarge(f"{source}:{line}: a key has more than {MAX_KEY_PARTS} parts; use flat tables")
     try:
         return tomllib.loads(text)
     except RecursionError as error:
-        raise BadConfig(f"{source}: nested too deeply for a laila config; use flat tables") from error
+        raise InputTooLarge(f"{source}: nested too deeply for a laila config; use flat tables") from error
     except tomllib.TOMLDecodeError as error:
         reason = str(error).lower().removesuffix(" (at end of document)")
         message = f"{source}: not valid TOML at its end: {reason}; correct the last lines"

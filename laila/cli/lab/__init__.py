@@ -1,4 +1,4 @@
-"""The command `laila lab`. Exit codes: 0 ok, 1 a check failed, 2 unknown or an error.
+"""The command `laila lab`. Exit codes: 0 ok, 1 a check failed, 2 unknown or an error, 65 a file is too large.
 
 The subcommands are implemented in the modules of this package. Each module is imported only when its command runs,
 because it needs optional dependencies that are missing from the images in which `laila lab client` runs.
@@ -9,6 +9,7 @@ from __future__ import annotations
 import argparse
 import io
 import json
+import os
 import sys
 import traceback
 from collections.abc import Mapping, Sequence
@@ -17,6 +18,7 @@ from importlib import import_module
 from laila.cli.command import Command, Option, Run, command, group, option, section, trailing_command
 from laila.errors import LailaError
 from laila.system.display import terminal
+from laila.system.files.text_files import InputTooLarge
 
 COMMANDS: Mapping[str, tuple[str, str]] = {
     "check": ("check.check", "start a topology, inject faults under load, and check the results"),
@@ -60,7 +62,7 @@ EXAMPLES: Mapping[str, str] = {
   laila lab down                                  remove the persistent lab
   laila lab gc                                    clean up after killed runs
 
-exit codes: 0 ok, 1 a check failed, 2 unknown or error
+exit codes: 0 ok, 1 a check failed, 2 unknown or error, 65 a file is too large
 """,
     "check": """\
   laila lab check
@@ -130,7 +132,7 @@ exit codes: 0 ok, 1 a race was found, 2 incomplete, unknown or error
   laila lab judge etcd_000.log --as cas
   laila lab judge lab-runs/RUN/history.jsonl --as set --json
 
-exit codes: 0 ok, 1 illegal, 2 unknown or error
+exit codes: 0 ok, 1 illegal, 2 unknown or error, 65 the file is too large
 """,
     "image": "  laila lab image faults\n  laila lab image node -- --no-cache",
     "doctor": """\
@@ -349,7 +351,7 @@ def _command(path: str) -> Command:
 
 
 def guarded(run: str) -> Run:
-    """Return a function that imports and calls `module.function`, and turns its errors into exit code 2."""
+    """Return a function that imports and calls `module.function`, and turns its errors into exit codes."""
 
     def guarded(options: argparse.Namespace) -> int:
         if isinstance(sys.stdout, io.TextIOWrapper):
@@ -357,6 +359,9 @@ def guarded(run: str) -> Run:
         module, _, function = run.rpartition(".")
         try:
             return int(getattr(import_module(f"{__name__}.{module}"), function)(options) or 0)
+        except InputTooLarge as error:
+            _print_error(options, "BadConfig", str(error))
+            return os.EX_DATAERR
         except LailaError as error:
             _print_error(options, type(error).__name__, str(error))
         except MemoryError as error:

@@ -9,6 +9,7 @@ from laila.errors import BadConfig
 from laila.finder.effects.case import MAX_BYTES, SUFFIX, SavedCase, decode, encode
 from laila.lab.report.run_folder import RECORDINGS
 from laila.lab.topology.passwords import Passwords
+from laila.system.files.text_files import InputTooLarge
 
 
 def save(directory: Path, kind: str, saved: SavedCase, passwords: Passwords) -> Path:
@@ -27,8 +28,10 @@ def load(file: Path) -> SavedCase:
     """Read a saved case. Raises BadConfig and OSError."""
     try:
         status = file.stat()
-        if not stat.S_ISREG(status.st_mode) or status.st_size > MAX_BYTES:
-            raise BadConfig(f"it is not a saved recording, which is a file of at most {MAX_BYTES} bytes")
+        if not stat.S_ISREG(status.st_mode):
+            raise BadConfig("it is not a saved recording, which is a file")
+        if status.st_size > MAX_BYTES:
+            raise InputTooLarge(f"it is not a saved recording, which has at most {MAX_BYTES} bytes")
         return decode(file.read_bytes())
     except BadConfig as error:
-        raise BadConfig(f"cannot judge {file}: {error}") from error
+        raise type(error)(f"cannot judge {file}: {error}") from error

@@ -17,6 +17,7 @@ from laila.finder.effects.recording import Recording
 from laila.finder.effects.rows import is_field_name
 from laila.finder.effects.writes import Target
 from laila.lab.remote.calls import Call, Protocol
+from laila.system.files.text_files import InputTooLarge
 
 FORMAT = 1
 SUFFIX = ".json.gz"
@@ -119,7 +120,9 @@ def decode(data: bytes) -> SavedCase:
     try:
         with gzip.open(io.BytesIO(data)) as file:
             if file.seek(MAX_BYTES + 1) > MAX_BYTES:  # unpacks it without keeping anything
-                raise BadConfig(f"it unpacks to more than {MAX_BYTES} bytes, so it is not a saved recording")
+                raise InputTooLarge(
+                    f"it unpacks to more than {MAX_BYTES} bytes, so it is not a saved recording"
+                )
             file.seek(0)
             content = msgspec.json.decode(file.read(), type=dict)
         if (found := content.get("format")) != FORMAT:

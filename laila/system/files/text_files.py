@@ -19,6 +19,10 @@ from laila.system.files.paths import local_path
 _CHUNK_BYTES = 1 << 20
 
 
+class InputTooLarge(BadConfig):
+    """A file is past a stated limit. `laila lab` gives that an exit code that no verdict has."""
+
+
 def _as_text(file: IO[bytes], errors: str) -> IO[str]:
     return io.TextIOWrapper(file, encoding="utf-8-sig", errors=errors)
 
@@ -71,5 +75,5 @@ def open_text(path: Path, advice: str, max_bytes: int, errors: str) -> Iterator[
         yield stack.enter_context(_as_text(file, errors))
 
 
-def _too_long(path: Path, advice: str, max_bytes: int) -> BadConfig:
-    return BadConfig(f"{path} is longer than {max_bytes} bytes; {advice}")
+def _too_long(path: Path, advice: str, max_bytes: int) -> InputTooLarge:
+    return InputTooLarge(f"{path} is longer than {max_bytes} bytes; {advice}")

@@ -98,9 +98,17 @@ def test_a_huge_file_is_refused_with_little_memory(tmp_path, name, size, command
         text=True,
         check=False,
     )
-    assert done.returncode == 2
+    assert done.returncode == (2 if message == "not enough memory" else 65)
     assert message in " ".join(done.stderr.split())
     assert "Traceback" not in done.stderr
+
+
+@pytest.mark.parametrize(
+    "text", [f"{'a.' * 40}b = 1", f"a = {'[' * 5000}{']' * 5000}", "#" * (20 << 20)], ids=len
+)
+def test_a_topology_past_a_limit_has_no_verdicts_exit_code(tmp_path, text):
+    (tmp_path / "mine.toml").write_text(text)
+    assert main(["lab", "check", str(tmp_path / "mine.toml")]) == 65
 
 
 def test_a_recording_that_unpacks_to_too_much_is_refused_without_keeping_it():
