@@ -15,7 +15,7 @@ from types import UnionType
 from typing import Any, TypeVar, get_args, get_origin, get_type_hints
 
 from laila.errors import BadConfig, BadValue
-from laila.system.files.text_files import InputTooLarge
+from laila.system.input_limits import InputTooLarge
 
 T = TypeVar("T")
 _types = functools.cache(get_type_hints)

@@ -18,7 +18,7 @@ from importlib import import_module
 from laila.cli.command import Command, Option, Run, command, group, option, section, trailing_command
 from laila.errors import LailaError
 from laila.system.display import terminal
-from laila.system.files.text_files import InputTooLarge
+from laila.system.input_limits import InputTooLarge
 
 COMMANDS: Mapping[str, tuple[str, str]] = {
     "check": ("check.check", "start a topology, inject faults under load, and check the results"),

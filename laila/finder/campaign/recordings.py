@@ -9,7 +9,7 @@ from laila.errors import BadConfig
 from laila.finder.effects.case import MAX_BYTES, SUFFIX, SavedCase, decode, encode
 from laila.lab.report.run_folder import RECORDINGS
 from laila.lab.topology.passwords import Passwords
-from laila.system.files.text_files import InputTooLarge
+from laila.system.input_limits import InputTooLarge
 
 
 def save(directory: Path, kind: str, saved: SavedCase, passwords: Passwords) -> Path:

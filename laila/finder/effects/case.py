@@ -17,7 +17,7 @@ from laila.finder.effects.recording import Recording
 from laila.finder.effects.rows import is_field_name
 from laila.finder.effects.writes import Target
 from laila.lab.remote.calls import Call, Protocol
-from laila.system.files.text_files import InputTooLarge
+from laila.system.input_limits import InputTooLarge
 
 FORMAT = 1
 SUFFIX = ".json.gz"

@@ -15,12 +15,9 @@ from typing import IO
 
 from laila.errors import BadConfig
 from laila.system.files.paths import local_path
+from laila.system.input_limits import InputTooLarge
 
 _CHUNK_BYTES = 1 << 20
-
-
-class InputTooLarge(BadConfig):
-    """A file is past a stated limit. `laila lab` gives that an exit code that no verdict has."""
 
 
 def _as_text(file: IO[bytes], errors: str) -> IO[str]:
