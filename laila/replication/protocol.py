@@ -215,6 +215,11 @@ class SnapshotPage(ReadRequest, frozen=True, tag="snapshot_page"):
     after: Bound
 
 
+def history_id(snapshot: bytes) -> bytes:
+    """Return the id under which the history of a snapshot is read. A member that cannot send it answers NotFound."""
+    return snapshot[::-1]
+
+
 class CloseSnapshot(ReadRequest, frozen=True, tag="close_snapshot"):
     snapshot: Token
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from laila.errors import MembershipBusy
+from laila.errors import HistoryCompacted, MembershipBusy
 from laila.replication import client, protocol, timeouts
 from laila.replication.commands import Delete, Status, Transaction
 from laila.replication.member import requests, retention, state_machine
@@ -203,6 +203,35 @@ def test_a_waiting_watcher_is_not_left_behind_by_the_writes_of_others(
     for _ in range(2):
         write(world, {b"eother": b""})
     assert world.ask(head(world), wait) is True
+
+
+@pytest.mark.parametrize("leader_sends_history", [True, False])
+def test_a_member_that_got_a_snapshot_has_the_changes_for_a_watcher_that_is_behind(
+    world: Cluster, monkeypatch: pytest.MonkeyPatch, leader_sends_history: bool
+) -> None:
+    monkeypatch.setattr(retention, "STALLED_BYTES", 0)
+    monkeypatch.setattr("laila.replication.storage.table.PAGE_BYTES", 300)
+    if not leader_sends_history:  # as in 0.1.0, it then knows no snapshot with the id that it is asked for
+        monkeypatch.setattr(protocol, "history_id", lambda _: os.urandom(16))
+    late = followers(world)[0]
+    late.crash(power=False)
+    values = [b"seen", LARGE, b"", bytes(400), b"last"]
+    revisions = [write(world, {b"ekey": value}) for value in values]
+    world.pass_time(5)
+    late.start()
+    before = member(late)
+    world.until(lambda: late.member not in (before, None), "a snapshot to be installed")
+    world.pass_time(20)
+    table = member(late).machine.table
+    rows = {b"ekey": table.get(b"ekey")}
+    if not leader_sends_history:
+        with pytest.raises(HistoryCompacted):
+            table.history.next_change(rows, revisions[0])
+        return
+    changes = [table.history.next_change(rows, revision) for revision in revisions[:-1]]
+    assert [change.revision for change in changes] == revisions[1:]
+    assert [change.row.value for change in changes[1:]] == values[2:]
+    assert member(late).directory.values.path(changes[0].row.digest).read_bytes() == LARGE
 
 
 def test_a_snapshot_has_the_sessions_of_its_transactions(world: Cluster) -> None:

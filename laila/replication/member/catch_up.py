@@ -16,7 +16,7 @@ from typing import Any
 from blake3 import blake3
 from msgspec.structs import replace
 
-from laila.errors import Corrupt, NotFound
+from laila.errors import Corrupt, NotFound, StorageError
 from laila.replication import protocol, timeouts
 from laila.replication.commands import Row, transaction_in
 from laila.replication.member.host import Host
@@ -26,6 +26,7 @@ from laila.replication.member.transfers import Shortfall, Transfers
 from laila.replication.raft.core import Raft
 from laila.replication.raft.messages import AppendRequest, LogEntry
 from laila.replication.storage.directory import Directory
+from laila.replication.storage.history import HistoryPage
 from laila.replication.storage.snapshots import Page, SnapshotWriter
 from laila.replication.storage.table import Header, TableDamaged, TableFile, disk_errors
 
@@ -234,12 +235,35 @@ class CatchUp:
                 await self._tasks.run(partial(writer.add, await self._completed(page, lease, sources, id)))
                 after = page[-1][0]
                 self._transfers.received += size
-            await self._tasks.run(writer.finish)
+            history_end = await self._copy_history(writer, lease, sources, id)
+            await self._tasks.run(partial(writer.finish, history_end))
             await self._tasks.between_transactions()
         except BaseException:
             writer.discard()
             raise
         return writer
+
+    async def _copy_history(
+        self, writer: SnapshotWriter, lease: ValueLease, sources: list[str], snapshot: bytes
+    ) -> HistoryPage | None:
+        """Copy the replaced versions, so that watchers can go on here. Return the last page, or None without them."""
+        store = self._directory.identity.store
+        after = 0
+        while not self.stuck:
+            request = protocol.SnapshotPage(store, protocol.history_id(snapshot), after.to_bytes(7))
+            try:
+                page = HistoryPage._make(await self._tasks.ask(sources[0], request))
+                if not page.versions:
+                    return page
+                # The rows and the log come first, so the history leaves as much space as it takes.
+                self._transfers.require_space(2 * (page.size + sum(page.large_values.values())))
+            except (NotFound, StorageError):
+                break
+            self._directory.values.reuse(page.large_values)
+            shortfall = await self._transfers.fetch(lease, page.large_values, sources, snapshot)
+            await self._tasks.run(partial(writer.add_history, page, self._host.wall(), shortfall.values))
+            after = page.versions[-1][0]
+        return None
 
     async def _completed(self, page: Page, lease: ValueLease, sources: list[str], snapshot: bytes) -> Page:
         """Return a page once its values are here and intact, but for those that no member which answers has."""

@@ -328,6 +328,10 @@ class Requests:
             self._is_reading = False
 
     def _snapshot_page(self, reply: Reply, request: protocol.SnapshotPage) -> Task[Any]:
+        id = protocol.history_id(request.snapshot)  # the function is its own inverse
+        if self._retention.renew(SNAPSHOT, id) is not None:
+            after = int.from_bytes(request.after[:7])
+            return self._read_snapshot(id, lambda snapshot: snapshot.history_page(after))
         return self._read_snapshot(request.snapshot, lambda snapshot: snapshot.page(request.after))
 
     async def _verify(self, reply: Reply, request: protocol.Verify) -> bool:

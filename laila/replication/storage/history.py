@@ -1,11 +1,12 @@
 """The versions that were replaced or removed recently, from which a watch gets every change of its key.
 
-The history is not replicated state: each member trims its own, and a snapshot has none.
+The history is not replicated state: each member trims its own. One that copies a snapshot copies its history too, if
+it has the space.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import apsw
@@ -36,6 +37,13 @@ CREATE INDEX history_files ON history (digest) WHERE value IS NULL AND digest IS
 CREATE TABLE history_state (floor INTEGER, emptied INTEGER);
 INSERT INTO history_state VALUES (0, 0);
 """
+_TIME = 5
+_SIZE = 7
+_DIGEST = 8
+_VALUE = 11
+"""The positions of columns."""
+_VERSION_OVERHEAD = 100
+_INSERT = "INSERT INTO history VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)"
 _NEXT = "SELECT revision, ended, removed, size, digest, value FROM history WHERE key = ? AND ended > ? ORDER BY ended"
 _LABELLED = """
 WITH versions AS MATERIALIZED (
@@ -71,6 +79,47 @@ class Event(NamedTuple):
     label: bytes
     removed: bool
     id: int | None
+
+
+class HistoryPage(NamedTuple):
+    """A part of a history that another member copies: its state, and its next versions with all their columns."""
+
+    floor: int
+    emptied: int
+    versions: Sequence[Sequence[Any]]
+
+    @property
+    def size(self) -> int:
+        return sum(map(_size_in_page, self.versions))
+
+    @property
+    def large_values(self) -> dict[bytes, int]:
+        """The sizes of the values that are files, by their digests."""
+        return {row[_DIGEST]: row[_SIZE] for row in self.versions if row[_DIGEST] and row[_VALUE] is None}
+
+
+def _size_in_page(version: Sequence[Any]) -> int:
+    return _VERSION_OVERHEAD + sum(len(field) for field in version if isinstance(field, bytes))
+
+
+def read_page(database: apsw.Connection, after: int, max_bytes: int) -> HistoryPage:
+    """Return the versions after the one with this id; none at the end."""
+    floor, emptied = database.execute("SELECT floor, emptied FROM history_state").get
+    versions = []
+    size = 0
+    for version in database.execute("SELECT * FROM history WHERE id > ? ORDER BY id", (after,)):
+        versions.append(version)
+        size += _size_in_page(version)
+        if size >= max_bytes:
+            break
+    return HistoryPage(floor, emptied, versions)
+
+
+def write_page(database: apsw.Connection, page: HistoryPage, now: float, lost: Collection[bytes]) -> None:
+    """Add versions to a new table, without the `lost` values. They are dated `now`, since the clocks may differ."""
+    database.executemany(_INSERT, ((*row[:_TIME], now, *row[_TIME + 1 :]) for row in page.versions))
+    forget = "UPDATE history SET digest = NULL WHERE digest = ? AND value IS NULL AND digest IS NOT NULL"
+    database.executemany(forget, ((digest,) for digest in lost))
 
 
 def compacted(after: int) -> HistoryCompacted:
@@ -116,8 +165,7 @@ class History:
         self._copied += len(row.value or b"")
         digest, value = (row.digest, row.value) if self._copied < self._max_bytes else (None, None)
         fields = id, row.key, row.revision, ended, removed, time, self._keys, row.size, digest
-        insert = "INSERT INTO history VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)"
-        self._execute(insert, (*fields, row.label, next_label, value))
+        self._execute(_INSERT, (*fields, row.label, next_label, value))
 
     def has_version(self, rows: Mapping[bytes, Row | None], revision: int) -> bool:
         """Return whether one of these keys is known to have been written at a revision. `rows` is as below."""

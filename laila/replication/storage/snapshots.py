@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import itertools
 import threading
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -13,7 +13,8 @@ import apsw
 
 from laila.errors import Corrupt, NotFound
 from laila.replication.commands import FILE
-from laila.replication.storage import pages, table
+from laila.replication.storage import history, pages, table
+from laila.replication.storage.history import HistoryPage
 from laila.replication.storage.table import (
     COLUMNS,
     INSERT,
@@ -65,6 +66,9 @@ class Snapshot:
         """Return the rows after the one with this key; none at the end. Rows that are missing are noticed there."""
         return self.read(lambda reader: self._page(reader, after))
 
+    def history_page(self, after: int) -> HistoryPage:
+        return self.read(lambda reader: history.read_page(reader.database, after, table.PAGE_BYTES))
+
     def verify(self) -> None:
         """Read the whole table. Its indexes must agree with its rows, and those with its hash."""
         if (
@@ -112,12 +116,16 @@ class SnapshotWriter:
             files = ((fields[0], FOREIGN) for fields in page if fields[0].startswith(FILE))
             self._database.executemany("INSERT INTO unsynced_files VALUES (?, ?)", files)
 
-    def finish(self) -> None:
-        """Make the table durable. Raises Corrupt if it is incomplete."""
+    def add_history(self, page: HistoryPage, now: float, lost: Collection[bytes]) -> None:
+        with self._lock:
+            history.write_page(self._database, page, now, lost)
+
+    def finish(self, history_end: HistoryPage | None = None) -> None:
+        """Make the table durable, with its history if that has an end. Raises Corrupt if it is incomplete."""
         with self._lock:
             if self._hash != self.header.hash:
                 raise Corrupt("the snapshot does not match its hash")
-            table.seal(self._database, self.path, self.header)
+            table.seal(self._database, self.path, self.header, history_end)
 
     def review_files(self, keys: Iterable[bytes]) -> None:
         """Have these published files checked against the finished table, which may no longer have their keys."""

@@ -197,11 +197,16 @@ def create(path: Path) -> apsw.Connection:
     return database
 
 
-def seal(database: apsw.Connection, path: Path, header: Header) -> None:
-    """Finish a table from `create`, and make it durable."""
+def seal(
+    database: apsw.Connection, path: Path, header: Header, end: history.HistoryPage | None = None
+) -> None:
+    """Finish a table from `create`, and make it durable. Without the `end` of a history, it keeps no part of one."""
     with contextlib.closing(database):
         database.execute("INSERT INTO header VALUES (?, ?)", (state := header.pack(), checksum_of(state)))
-        database.execute("UPDATE history_state SET floor = ?", (header.revision,))
+        if end is None:
+            database.execute("DELETE FROM history")
+            end = history.HistoryPage(header.revision, 0, ())
+        database.execute("UPDATE history_state SET floor = ?, emptied = ?", (end.floor, end.emptied))
         database.execute("COMMIT")
         database.pragma("journal_mode", "WAL")
     sync_file(path)
