@@ -288,22 +288,23 @@ print(agent.remove_tasks("finished", older_than=0), agent.publish_result("second
     assert run(program, shared, before=mounted(shared, "size=128k")) == "['first'] ok\n"
 
 
-def test_agents_go_on_in_an_emptied_directory(start: Make, shared: Path) -> None:
-    worker = start("worker", capabilities=["resize"])
-    other = start("other")
+def test_agents_leave_an_emptied_directory_alone(start: Make, shared: Path) -> None:
+    worker = start("worker")
     assert worker.claim_task("task")
     shutil.rmtree(shared)
     with pytest.raises(StorageError):
         worker.heartbeat()
     shared.mkdir()
-    with pytest.raises(LockLost):
-        worker.publish_result("task", {})
-    assert worker.claim_task("task")
-    assert not other.claim_task("task")
-    worker.publish_result("task", {})
-    assert ids(other.get_results("task")) == ["worker"]
-    assert ids(other.get_active_agents("resize")) == ["worker"]
-    other.deregister()
+    for call in (
+        worker.heartbeat,
+        lambda: worker.publish_result("task", {}),
+        lambda: worker.claim_task("next"),
+    ):
+        with pytest.raises(StorageError, match="is now blank or another store"):
+            call()
+    worker.close()
+    assert list(shared.iterdir()) == []
+    assert start("worker").claim_task("task")
 
 
 @pytest.mark.parametrize("since", ["nothing", "a registration", "a restart"])

@@ -32,6 +32,7 @@ from typing import TypeVar
 from laila.errors import RolledBack, StorageError
 from laila.servers.store_argument import StoreArgument
 from laila.stores.rollback_guard import HighWaterMark
+from laila.stores.shared.store_birth import StoreBirth
 from laila.system.files.durable_files import (
     closing,
     fsync,
@@ -83,6 +84,7 @@ class StoreDirectory:
         remember(self.root, home)
         self.mount = mount_of(self.root)
         self.key = _key(self.root, self.mount)
+        self._birth = StoreBirth(self.root / FORMAT, self.restored, is_local=self.mount.one_kernel)
         prefix = re.sub(r"[^A-Za-z0-9_]+", "-", self.root.name).strip("-")[:40]
         self.cache_name = f"{prefix or 'store'}-{self.key[:24]}"  # readable and unique
 
@@ -138,22 +140,29 @@ class StoreDirectory:
     def require(self) -> None:
         """Raise StorageError when the directory that was opened is unreachable, or now has an unknown format.
 
-        The same volume, mounted again, is accepted.
+        The same volume, mounted again, is accepted. A blank directory or another store in its place is not.
         """
         try:
             now = identity(self.root)
         except OSError as error:
             raise self._unmounted_error() from error
-        if now != self._opened:
+        has_moved = now != self._opened
+        if has_moved:
             if _key(self.root, mount_of(self.root)) != self.key:
                 raise self._unmounted_error()
             self._opened = now
+        if not self._birth.is_same_store(has_moved=has_moved):
+            raise StorageError(
+                f"{self.root} is now blank or another store, so this program leaves it alone; put the store back, or "
+                f"restore it and run {self.argument.command('backup restored')}. To start over, open it again",
+                reason="ESTALE",
+            )
         self.format.check()
 
     def _unmounted_error(self) -> StorageError:
         return StorageError(
-            f"{self.root} is unreachable: {self.mount} is no longer mounted there; mount it, then try again. If the "
-            "directory was deleted, restore it, or open the store again to start over; then run "
+            f"{self.root} is unreachable: it is gone, or {self.mount} is no longer mounted there; mount it, then try "
+            "again. If the directory was deleted, restore it, or open the store again to start over; then run "
             f"{self.argument.command('backup restored')}",
             reason="ESTALE",
         )

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from laila.artifacts import TrustSet
-from laila.errors import RolledBack
+from laila.errors import RolledBack, StorageError
 from laila.maif import create_maif
 from laila.stores.shared import SharedArtifactStore
 from laila.trust.identity import Identity
@@ -307,6 +307,30 @@ def test_forgetting_lets_an_older_version_in(store: SharedArtifactStore, shared:
     assert text(store.load("doc")) == "six"
     store.create("doc", "seven again")
     assert store.load("doc").sequence == 2
+
+
+@pytest.mark.parametrize("has_newcomer", [False, True])
+def test_an_open_store_stays_with_its_directory(open_store: Open, shared: Path, has_newcomer: bool) -> None:
+    with open_store() as store:
+        store.create("doc", "first")
+        assert store.names() == ["doc"]
+        os.utime(shared / ".laila/format", (1, 1))  # so that a newcomer's differs, also with a coarse clock
+        assert store.names() == ["doc"]
+        original = shared.rename(shared.with_name("original"))
+        shared.mkdir()
+        if has_newcomer:
+            with open_store() as newcomer:
+                newcomer.create("other", "text")
+        before = sorted(shared.rglob("*"))
+        for call in (store.names, lambda: store.create("new", "text")) * 2:
+            with pytest.raises(StorageError, match="is now blank or another store"):
+                call()
+        assert sorted(shared.rglob("*")) == before
+        shutil.rmtree(shared)
+        shutil.copytree(original, shared, copy_function=shutil.copyfile)
+        with open_store() as operator:
+            operator.restored()
+        assert text(store.load("doc")) == "first"
 
 
 def test_a_store_made_anew_at_the_same_path_goes_on_for_its_maker(open_store: Open, shared: Path) -> None:
