@@ -126,6 +126,7 @@ def _without_passwords(message: str, args: Sequence[str]) -> str:
     """Hide the password of an address that was given in the wrong place, where nothing expects to get one."""
     for word in args:
         found = re.findall(r"(://[^:/]*:)(.+)@", word) + re.findall(r"(password=)([^&]+)", word)
+        found += re.findall(r"^([\w.-]+:)(?!//)(.+)@[\w.-]+:\d", word)  # an address without its scheme
         for before, password in found:
             forms = password, repr(password)[1:-1]  # a message may quote the argument, and cut it short
             message, *parts = message.split(before)

@@ -35,11 +35,17 @@ from laila.system.files.text_files import decode, read_text
 HIDDEN = "***"
 _MIN_LENGTH = 4
 _MAX_SECRET_BYTES = 1 << 16
-_NAME = (
-    r"(?:passw(?:or)?d|passphrase|requirepass|masterauth|cli_auth|[_.-]pwd"
-    r"|(?<![a-z])(?:pass|secret|token|(?:api|access|secret|private)[_-]?key))"
+_ABOUT = (
+    r"file|path|dir|ur[il]|endpoint|name|ref|id\b|stdin|type|mode|method|header|encryption|algorithm|policy|min|max"
+    r"|len|ttl|timeout|expir|lifetime|enable|disable|require|auth|reset|store|host|port|manager|provider|through"
 )
-"""The end of the name of a variable, an option or a field whose value is a password."""
+"""The words after which a name is about a password, as in POSTGRES_PASSWORD_FILE, and is not one."""
+_NAME = (
+    r"(?:passw(?:or)?d|passphrase|requirepass|masterauth|cli_auth|[_.-]pwd?"
+    r"|(?<![a-z])(?:pass|secret|token|credentials?|(?:api|access|secret|private)[_-]?key))\d*"
+    rf"(?:[_.-]\d+|[_.-](?!{_ABOUT})[a-z]+)*"
+)
+"""The end of the name of a variable, an option or a field whose value is a password, as in DB_PASSWORD_PROD."""
 _IS_NAME = re.compile(rf"(?i){_NAME}$")
 _ASSIGNMENT = re.compile(rf"(?is)({_NAME}=)(.+)")
 _IN_ADDRESS = r"""(?P<login> ://[^\s/:@\["]{0,256}: ) (?! \d+[/,?] ) (?P<password> [^\s"]{1,256} ) (?=@)"""
@@ -61,6 +67,7 @@ _IN_COMMAND = re.compile(
     | (?i: \b(?:password|identified\ by)\ ' ([^']+) ' | \b(?:bearer|basic)\ ([\w.+/=~-]{{8,}}) )
     | (?i: ;\ ?pwd=([^;]+) | _auth=(?:[\w.-]+/)?(\S{{6,}})$ )  # ODBC; Neo4j
     | [\w.-]: ([^\s:]\S{{0,255}}) @(?:tcp|unix)\(                # MySQL in Go
+    | :thin:\w+/ ([^\s@]+) @ | :// ([\w-]{{16,}}) @               # Oracle; a token in place of a user
     | LAILA_LAB_LOGIN=[^:]*: (.+)"""
 )
 """The places of passwords that have no telling name. The last group of a match is the password."""

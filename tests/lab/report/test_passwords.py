@@ -45,6 +45,11 @@ PASSWORD = "Tr0ub4dor-3"  # noqa: S105  it is made up
         {"environment": {"DSN": f"app:{PASSWORD}@tcp(db:3306)/shop"}},
         {"environment": {"DSN": f"Server=db;User Id=sa;Pwd={PASSWORD};"}},
         {"environment": {"REDISCLI_AUTH": PASSWORD}},
+        *(
+            {name: PASSWORD}
+            for name in ("DB_PASSWORD_PROD", "DB_PASSWORD_2", "SECRET_KEY_BASE", "DB_PW", "APP_CREDENTIALS")
+        ),
+        {"environment": {"DSN": f"jdbc:oracle:thin:scott/{PASSWORD}@db"}},
         {"environment": {"NEO4J_AUTH": f"neo4j/{PASSWORD}"}},
         {"set": {"auth": {"rootPassword": PASSWORD}}},
         {"env": [{"name": "API_TOKEN", "value": PASSWORD}]},
@@ -118,6 +123,17 @@ def test_a_short_password_of_a_variable_is_hidden_behind_its_name():
 def test_options_that_only_resemble_those_of_a_password_stay(options):
     command = f"program {options}"
     assert Passwords(command, command.split()).hide(f"{command} failed") == f"{command} failed"
+
+
+def test_a_token_in_place_of_a_user_is_hidden():
+    assert Passwords("git clone https://ghp_0123456789abcdef@host/app").hide("ghp_0123456789abcdef") == "***"
+
+
+@pytest.mark.parametrize(
+    "name", ["POSTGRES_PASSWORD_FILE", "PASSWORD_MIN_LENGTH", "TOKEN_URL", "SECRET_NAME"]
+)
+def test_a_setting_about_a_password_stays(name):
+    assert Passwords({name: "/run/db-2024"}).hide("/run/db-2024") == "/run/db-2024"
 
 
 def test_a_strong_password_is_hidden_although_the_settings_also_have_it_unmarked():
