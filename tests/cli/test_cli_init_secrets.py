@@ -48,6 +48,20 @@ def test_an_image_that_copies_everything_has_no_secret(tmp_path, kind):
     assert not list(cluster.glob("*.txt"))
 
 
+@pytest.mark.real
+def test_the_secret_stays_ignored_on_another_branch(tmp_path):
+    def git(line):
+        return output(tmp_path, "git", "-c", "user.name=a", "-c", "user.email=a@example.com", *line.split())
+
+    for line in ("init -b main", "commit --allow-empty -m first", "switch -c trial"):
+        git(line)
+    assert main(["init", str(tmp_path / "shop")]) == 0
+    for line in ("add -A", "commit -m laila", "switch main", "add -A"):
+        git(line)
+    assert (tmp_path / "shop/laila-cluster/secret.txt").exists()
+    assert git("ls-files") == ""
+
+
 def test_an_ignore_file_keeps_its_content_and_gets_the_line_once(tmp_path, capsys):
     write(
         tmp_path, {".containerignore": b"\xef\xbb\xbfmine\r\n", ".dockerignore": f"\ufeff{LINE}\r\n".encode()}

@@ -30,21 +30,30 @@ def exclude_secrets(directory: Path) -> list[Path]:
     directory = directory.resolve()
     wanted: dict[Path, Sequence[str]] = {directory / IGNORE_FILE: GIT_PATTERNS}
     wanted |= dict.fromkeys(_of_images(directory), (SECRET_FILES,))
+    # Those files go with their branch, and the secrets stay. This list belongs to the clone.
+    if excludes := _git(directory, "rev-parse", "--git-path", "info/exclude").removesuffix("\n"):
+        (directory / excludes).parent.mkdir(exist_ok=True)
+        _end_with(directory / excludes, (SECRET_FILES,))
     return [file for file, patterns in wanted.items() if _end_with(file, patterns)]
 
 
 def require_untracked(directory: Path, names: Sequence[str]) -> None:
     """Raise BadConfig if Git tracks one of these files, because it would then commit it in spite of an ignore file."""
-    folders = (directory.resolve(), *directory.resolve().parents)
-    git = shutil.which("git")
-    if not (git and any((folder / ".git").exists() for folder in folders)):
-        return
-    # If Git refuses the repository, it commits nothing there either.
-    listed = subprocess.run([git, "ls-files", "--", *names], cwd=directory, capture_output=True, check=False)
-    if tracked := " ".join(os.fsdecode(listed.stdout).split()):
+    if tracked := " ".join(_git(directory, "ls-files", "--", *names).split()):
         raise BadConfig(
             f"Git would commit the new secret; in {directory}, first run: git rm --cached {tracked}"
         )
+
+
+def _git(directory: Path, *arguments: str) -> str:
+    """Return the output of Git, or "" outside of a repository. If Git refuses that, it commits nothing there either."""
+    folders = (directory.resolve(), *directory.resolve().parents)
+    git = shutil.which("git")
+    if not (git and any((folder / ".git").exists() for folder in folders)):
+        return ""
+    return os.fsdecode(
+        subprocess.run([git, *arguments], cwd=directory, capture_output=True, check=False).stdout
+    )
 
 
 def _of_images(directory: Path) -> list[Path]:
