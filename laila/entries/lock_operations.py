@@ -41,9 +41,20 @@ class LockPoll(LongPoll):
     def writes(self) -> bool:
         return any(call.action != "inspect" for call in self._calls)
 
+    def require_lasting(self, pool: Pool) -> None:
+        """Raise BadConfig for a lock that a restart of the node would grant a second time."""
+        if pool.is_lost_at_restart and self._is_named():
+            raise BadConfig(
+                f"the pool {self._request.pool!r} is in memory, so its node would forget the locks when it restarts, "
+                "and grant them again; use a pool on a disk or in a server"
+            )
+
+    def _is_named(self) -> bool:
+        return any(call.key.startswith(NAMED_LOCKS) for call in self._calls)
+
     def refuse_named_locks(self, pool: Pool, shared_pools: Sequence[str]) -> None:
         """Raise BadConfig for a lock that each node would grant. A store's locks only avoid conflicts."""
-        if not any(call.key.startswith(NAMED_LOCKS) for call in self._calls):
+        if not self._is_named():
             return
         advice = "give the nodes a pool that they share, which is replicated or in one server"
         if shared_pools:

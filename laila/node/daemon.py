@@ -41,6 +41,7 @@ from laila.pools.pool_registry import ALPHA
 from laila.pools.schemes import SERVER_KINDS
 from laila.system import startup
 from laila.system.files.durable_files import make_directory, try_flock
+from laila.system.files.privacy import NewPlaces
 from laila.system.open_files import raise_file_limit
 from laila.version import full_version
 
@@ -172,9 +173,11 @@ class Daemon:
             if pool.replica is not None:
                 continue
             with attribute_errors(self.config, "pools", f"pool {pool.name!r} cannot be opened"):
-                opened = open_pool(pool, limit)
+                with _private_if_new(pool.path):
+                    opened = open_pool(pool, limit)
                 if pool.path is not None and not _is_on_a_volume(pool.path, self.config.volumes):
                     opened.is_per_node = True
+                opened.is_lost_at_restart = pool.kind == "memory"
                 opened.expiry.supervise()
                 policy.memory.extend(opened, pool.name, replace=True)
 
@@ -188,7 +191,8 @@ class Daemon:
 
     def _serve_replicas(self, policy: Policy, undo: contextlib.ExitStack) -> Iterator[ServedReplica]:
         for replica in self.config.replicas:
-            with attribute_errors(self.config, "replicas", f"replica {replica.name!r} cannot be opened"):
+            problem = f"replica {replica.name!r} cannot be opened"
+            with attribute_errors(self.config, "replicas", problem), _private_if_new(replica.path):
                 served = ServedReplica(replica, policy, self._secrets.keyring, self.state.advertise)
             undo.callback(served.service.close)
             served.service.report_intent = self._stop_guard.report
@@ -293,6 +297,14 @@ def _read_only_volumes(config: NodeConfig) -> Iterator[Path]:
         if is_local and is_foreign and (problem := write_problem(volume)):
             log.warning("a volume is read-only for this node", extra={"reason": problem})
             yield volume
+
+
+@contextlib.contextmanager
+def _private_if_new(path: Path | None) -> Iterator[None]:
+    """Close what the block creates to the other users of the machine, who would read past the access rules."""
+    places = NewPlaces([] if path is None or path.exists() else [path])
+    yield
+    places.close_to_others()
 
 
 def _is_on_a_volume(path: Path, volumes: Sequence[Path]) -> bool:

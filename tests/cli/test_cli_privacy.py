@@ -4,6 +4,7 @@ import contextlib
 import os
 import stat
 import tempfile
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -16,6 +17,8 @@ from laila.system.display.progress import is_turned_off
 from laila.system.files import mounts
 from laila.trust.keyring import cluster_keyring
 from laila.trust.secret import new_secret, require_private
+from tests.support.running_nodes import Nodes
+from tests.support.waiting import wait_until
 
 CREATE = ["backup", "create", "-", "--store", "store"]
 
@@ -79,6 +82,7 @@ def test_nothing_is_written_to_a_file_that_stays_readable(argv, monkeypatch, cap
     [
         ("new/deep", {"new/deep": 0o700}),
         ("empty", {"empty": 0o700}),
+        ("filesystem:disk", {"disk": 0o700}),
         ("filesystem:new", {"new": 0o700}),
         ("sqlite:new.sqlite", {"new.sqlite": 0o600}),
         ("sqlite:new.sqlite?application=shop", {"new.sqlite": 0o600}),
@@ -90,11 +94,23 @@ def test_nothing_is_written_to_a_file_that_stays_readable(argv, monkeypatch, cap
 )
 def test_a_restore_closes_what_it_creates(target, modes):
     Path("empty").mkdir()
+    Path("disk/lost+found").mkdir(parents=True)
     Path("volume").mkdir()
     Path("volume").chmod(0o775)
     redirected(CREATE, "backup")
     assert main(["backup", "restore", "backup", "--store", target]) == 0
     assert {name: mode(name) for name in modes} == modes
+
+
+@pytest.mark.real
+def test_a_node_closes_the_pools_and_replicas_that_it_creates(tmp_path):
+    Path("given").mkdir()
+    Path("nodes").mkdir()
+    pools = f"f=filesystem:{tmp_path}/new,q=sqlite:{tmp_path}/new.sqlite,g=filesystem:{tmp_path}/given"
+    with closing(Nodes(tmp_path / "nodes")) as nodes:
+        nodes.node("n1", "--pools", pools, "--replicas", f"store={tmp_path}/replica").start()
+        wait_until(lambda: Path("replica").exists() and mode("replica") == 0o700, "a private replica")
+    assert [mode(name) for name in ("new", "new.sqlite", "given")] == [0o700, 0o600, 0o755]
 
 
 @pytest.mark.parametrize("flag", ["--secret-file", "--also-accept"])

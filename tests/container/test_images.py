@@ -237,6 +237,7 @@ LOCK = "lock job --locks /mnt/shared/locks -- true"
         {"command": LOCK, "init": True},
         {"entrypoint": ["sh", "-c", f"true && laila {LOCK} || exit 2"]},
         {"command": LOCK.replace("/mnt/shared", "/tmp"), "tmpfs": TMPFS},  # noqa: S108  inside the container
+        {"command": LOCK.replace("/mnt/shared", "/dev/shm")},  # noqa: S108
     ],
 )
 def test_a_lock_that_no_other_container_sees_is_refused(engine, tmp_path, options):

@@ -12,7 +12,7 @@ from dataclasses import replace
 import pytest
 
 import laila
-from laila.errors import BadConfig, UnknownPool
+from laila.errors import BadConfig, LockRefused, UnknownPool
 from laila.node import preflight
 from laila.node.config import load
 from laila.system.files import volume_verdict
@@ -173,3 +173,12 @@ def test_commands_find_the_node_of_the_config_file(nodes):
     wait_until(
         lambda: json.loads(command("status", "--json", env=variables).stdout)["pools"][0]["count"] == 1
     )
+
+
+@pytest.mark.real
+def test_a_node_grants_no_lock_that_its_restart_would_forget(nodes):
+    node = nodes.node("n1", "--pools", "alpha=memory").start().ready()
+    with laila.connect(f"laila://{node.address}/alpha/shop", secret=nodes.secret) as connection:
+        with pytest.raises(LockRefused, match="would forget the locks"):
+            connection.lock("report").acquire()
+        connection.artifacts.create("plan", "its lock only avoids conflicts")

@@ -13,6 +13,8 @@ from laila.system.files.mounts import Mount
 
 _ENGINE_TMPFS = ("tmpfs", "shm")
 """The sources with which an engine mounts a new tmpfs. One with another name is kept mounted by whoever named it."""
+_SCRATCH = ("/tmp", "/var/tmp", "/dev/shm", "/run", "/run/lock", "/var/run", "/var/lock")  # noqa: S108  only compared
+"""Where a container gets a tmpfs of its own, by default or because its root is read-only."""
 _INIT_SHIMS = ("catatonit", "docker-init", "dumb-init", "podman-init", "tini")
 """The programs that start one command in a container, as with `docker run --init`."""
 
@@ -27,7 +29,7 @@ def is_erased_by_restart(mount: Mount) -> bool:
 
 def is_hidden_from_copies(mount: Mount) -> bool:
     """Whether no other copy of this process sees the mount. Elsewhere, a tmpfs may be a volume that they share."""
-    is_scratch = _is_own_tmpfs(mount) and mount.point == "/tmp"  # noqa: S108  it is compared, not used
+    is_scratch = _is_own_tmpfs(mount) and mount.point in _SCRATCH
     return (is_scratch or _is_own_layer(mount)) and _is_main_process()
 
 

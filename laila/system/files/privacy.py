@@ -13,6 +13,7 @@ from typing import IO, Any
 from laila.errors import BadConfig
 
 _GROUP_AND_OTHERS = stat.S_IRWXG | stat.S_IRWXO
+_OF_EMPTY_FOLDERS = ("lost+found", ".gitkeep", ".keep", ".DS_Store")
 
 
 def make_private(stream: IO[Any], name: str) -> None:
@@ -73,7 +74,7 @@ class NewPlaces:
 
 def _is_blank(path: Path) -> bool:
     if path.is_dir():
-        return not any(path.iterdir())
+        return all(entry.name in _OF_EMPTY_FOLDERS for entry in path.iterdir())
     return not path.exists() or path.stat().st_size == 0
 
 
