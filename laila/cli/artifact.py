@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import os
 from collections.abc import Callable
 from dataclasses import asdict
 from functools import partial
@@ -79,7 +80,12 @@ def _trust(arguments: argparse.Namespace) -> TrustSet | None:
         return None
     if arguments.trust:  # a secret in the environment must not widen the list
         return trust_set(arguments)
-    return trust_set(arguments, optional_secret(arguments))
+    secret = optional_secret(arguments)
+    if secret is None and os.environ.get("LAILA_SECRET_FILE") == "":
+        raise BadConfig(
+            "LAILA_SECRET_FILE is empty, as if a variable were not set; name a file, or pass --any-signer"
+        )
+    return trust_set(arguments, secret)
 
 
 def _report_unreadable(arguments: argparse.Namespace, error: ArtifactError) -> int:

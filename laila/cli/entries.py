@@ -72,16 +72,20 @@ def _new_entry(arguments: argparse.Namespace, scratch: Scratch) -> Entry:
     entry_of = partial(constant, nickname=arguments.nickname, ttl=arguments.ttl)
     blocks = iter([arguments.value.encode()]) if arguments.file is None else _blocks(arguments.file)
     beginning = b"".join(islice(blocks, MAX_HEAD // BLOCK))
+    encoding = "utf-8" if arguments.text else "utf-8-sig"  # a text is stored as it is
     try:
         if len(beginning) < MAX_HEAD:
             if arguments.bytes:
                 return entry_of(beginning)
-            return entry_of(beginning.decode() if arguments.text else json.loads(beginning.decode()))
+            text = beginning.decode(encoding)
+            return entry_of(text if arguments.text else json.loads(text))
         content = chain(large_values.windows(memoryview(beginning)), blocks)
         if arguments.bytes:
             return with_bytes_payload(entry_of(None), _in_place(arguments.file) or scratch.collect(content))
         pack = large_values.pack_text if arguments.text else large_values.pack_json
-        return with_packed_payload(entry_of(None), pack(large_values.decoded(content), scratch.collect))
+        return with_packed_payload(
+            entry_of(None), pack(large_values.decoded(content, encoding=encoding), scratch.collect)
+        )
     except LailaError:
         raise
     except UnicodeDecodeError as error:

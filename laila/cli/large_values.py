@@ -36,9 +36,9 @@ _SPACE = re.compile(r"[ \t\n\r]*")
 _STRING_PART = re.compile(r'(?:[^"\\]{1,256}|\\u[dD][89abAB]..\\u[dD][c-fC-F]..|\\u....|\\.){1,1000}')
 
 
-def decoded(blocks: Iterable[Buffer], errors: str = "strict") -> Iterator[str]:
+def decoded(blocks: Iterable[Buffer], errors: str = "strict", encoding: str = "utf-8") -> Iterator[str]:
     """Yield the text in blocks of UTF-8. Raises UnicodeDecodeError."""
-    return codecs.iterdecode(map(bytes, blocks), "utf-8", errors)
+    return codecs.iterdecode(map(bytes, blocks), encoding, errors)
 
 
 def windows(data: memoryview) -> Iterator[memoryview]:

@@ -37,6 +37,10 @@ class ServerSettings:
         """Return the settings given in `url` and `options`, and the URL without them. Raises BadConfig."""
         values, address = split("a lock service", url, ("ttl", "timeout", "prefix"), options)
         require_intact(url)
+        if values.get("prefix") == "" and options.get("prefix") is None:
+            raise BadConfig(
+                "the option prefix is empty, as if a variable were not set; give it a value, or remove it"
+            )
         return cls(**values), address
 
 

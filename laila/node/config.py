@@ -354,11 +354,17 @@ def load(
     """
     refuse_misspelled(environ)
     chosen = config_file or environ.get(CONFIG_ENV)
+    if chosen == "":  # the file may have the access rules
+        raise BadConfig(f"{CONFIG_ENV} is empty, as if a variable were not set; name a file, or unset it")
     raws = _read_file(local_path(chosen, "the configuration file")) if chosen else {}
     known = [key.name for key in KEYS]
     for name, raw in raws.items():
         if name not in known:
             raise config_error(name, raw.place(name), f"unknown setting; {nearest(name, known)}")
+        for inner in raw.value if name == "replicas" and isinstance(raw.value, dict) else ():
+            if inner in known:  # as a replica's name, `access` would leave the node open
+                text = "stands in the table [replicas]; move it above the first table, or rename that replica"
+                raise config_error(inner, raw.place(name, inner), text)
     for key in KEYS:
         # Compose passes an unset variable as an empty one. That must not open a node that was meant to be closed.
         if environ.get(key.env, "").strip() or (key.env in environ and key.name in _GUARDS):

@@ -128,6 +128,10 @@ def address_of(location: Location) -> str:
         raise BadConfig(
             f"{text!r} looks like a node's address; write {SCHEME}{text} for its replica, or ./{text} for a directory"
         )
+    if isinstance(location, str) and "," in text and not Path(text).is_dir():
+        raise BadConfig(
+            f"{text!r} looks like several replicas; split it at its commas, or pass a Path for one"
+        )
     return os.path.normpath(expanded(text).absolute())
 
 

@@ -19,15 +19,22 @@ NAMES = (
 )  # fmt: skip
 """Each follows `LAILA_`."""
 _PREFIX = "LAILA_"
-_LIKE_OURS = re.compile(r"\W*L[AIL]{3,5}[\W_]+(.*)", re.IGNORECASE | re.DOTALL)
+_LIKE_OURS = re.compile(r"\W*(?:L[AIL]{3,5}[\W_]+|LAILA)(.*)", re.IGNORECASE | re.DOTALL)
 _NOT_SETTINGS = re.compile(
     r"""(?x) LAILA_ (?:
         (?: LAB | TEST | SERVER | HOST | NFS )_.*           # of the lab, and of the compose files
         | (?: .*_ )? (?: PORT | SERVICE ) (?: _.* )?        # Kubernetes sets these for each Service named laila…
     )"""
 )
-_GUARDS = {"ACCESS": "ACCESS", "ACL": "ACCESS", "ALLOW": "ALLOW_NODES"}
+_GUARDS = {"ACCESS": "ACCESS", "ACL": "ACCESS", "RULES": "ACCESS", "ALLOW": "ALLOW_NODES"}
 """Any name with such a beginning is taken for a setting that keeps others out."""
+_OTHER_WORDS = {
+    "SECRET": "SECRET_FILE",
+    "STATE": "STATE_DIR",
+    "DATA_DIR": "STATE_DIR",
+    "IDENTITY": "IDENTITY_DIR",
+}
+"""Names that one would guess for a setting. With LAILA_SECRET, a command would verify no signer."""
 _SIMILARITY = 0.8
 
 
@@ -51,7 +58,9 @@ def _meant_by(variable: str) -> str:
     import difflib  # `laila health` must start quickly
 
     name = match[1].strip().upper()
+    if name in _OTHER_WORDS:
+        return _OTHER_WORDS[name]
     for beginning, guard in _GUARDS.items():
-        if name.startswith(beginning):
+        if name.removeprefix("NODE_").startswith(beginning):
             return guard
     return next(iter(difflib.get_close_matches(name, NAMES, n=1, cutoff=_SIMILARITY)), "")

@@ -22,6 +22,13 @@ SHOP = "laila://127.0.0.1:1/cluster/shop"
         ({"LAILA_STORE": SHOP, "LAILA_NODE": "127.0.0.1:1"}, "ls", "pass --store or --node"),
         ({"LAILA_CONFIG": "/no/node.toml"}, "status", "/no/node.toml cannot be read"),
         ({"LAILA_ALSO_ACCEPT": __file__}, "artifact verify a.maif", "LAILA_ALSO_ACCEPT"),
+        ({"LAILA_SECRET": "x"}, "artifact verify a.maif", "did you mean LAILA_SECRET_FILE?"),
+        ({"LAILA_SECRET_FILE": ""}, "artifact verify a.maif", "LAILA_SECRET_FILE is empty"),
+        ({"LAILA_STATE": "/data"}, "node --check", "did you mean LAILA_STATE_DIR?"),
+        ({"LAILA_NODE_ACCESS": "deny * *"}, "node --check", "did you mean LAILA_ACCESS?"),
+        ({"LAILAACCESS": "deny * *"}, "node --check", "did you mean LAILA_ACCESS?"),
+        ({"LAILA_CONFIG": ""}, "node --check", "LAILA_CONFIG is empty"),
+        ({"LAILA_LOCKS": "redis://127.0.0.1:1?prefix="}, "lock job --show", "prefix is empty"),
         ({}, "status --timeout 1KB", "is a size, not a duration"),
     ],
 )
@@ -87,3 +94,28 @@ def test_a_stored_text_is_escaped_only_for_a_terminal(nodes, node, is_terminal, 
     monkeypatch.setattr(sys.stdout, "isatty", lambda: is_terminal)
     assert main(["remember", *options]) == 0
     assert capsys.readouterr().out == shown
+
+
+def test_a_setting_below_the_table_of_replicas_is_no_replica(tmp_path, capsys):
+    (tmp_path / "node.toml").write_text('[replicas]\nstore = "replica"\n\naccess = "deny * *"\n')
+    assert main(["node", "--check", "--config", str(tmp_path / "node.toml")]) == 2
+    assert "node.toml:4): stands in the table [replicas]" in capsys.readouterr().err
+
+
+@pytest.mark.real
+@pytest.mark.parametrize("padding", [0, 5 << 20])
+def test_json_with_a_byte_order_mark_is_the_same_value(nodes, node, tmp_path, padding):
+    (tmp_path / "value.json").write_text('{"a": 1}' + " " * padding + "\r\n", "utf-8-sig")
+    address = f"laila://{node.address}/alpha"
+    variables = {"LAILA_STORE": address, "LAILA_SECRET_FILE": str(nodes.secret_file)}
+    done = command("memorize", "--file", str(tmp_path / "value.json"), "--nickname", "marked", env=variables)
+    assert done.returncode == 0
+    with laila.connect(address, secret=nodes.secret) as connection:
+        assert connection.remember("marked").data == {"a": 1}
+
+
+@pytest.mark.real
+def test_a_reader_that_is_denied_is_not_told_to_ask_for_writing(nodes):
+    closed = nodes.node("closed", "--access", "deny * *").start().ready()
+    with laila.connect(f"laila://{closed.address}/alpha", secret=nodes.secret) as connection:
+        assert "may not read" in str(connection.remember("a").exception)

@@ -98,6 +98,11 @@ def test_an_address_in_the_wrong_place(command: str, capsys: pytest.CaptureFixtu
         assert "hunter2" not in "".join(capsys.readouterr())
 
 
+def test_an_address_without_its_scheme(capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["replicas", "status", "--store", "app:hunter2@127.0.0.1:1/db"]) == 2
+    assert "hunter2" not in "".join(capsys.readouterr())
+
+
 @pytest.mark.parametrize(
     "address",
     [
@@ -137,6 +142,10 @@ MANGLED = {
     "DIR\r/locks": "carriage return",
     "DIR/locks\n": "invisible character",
     "DIR/locks\u200b": "invisible character",
+    "DIR/locks,": "separator",
+    "DIR/locks\\n": "an escape",
+    "LAILA_LOCKS=DIR": "assignment",
+    "NoneDIR": "is None",
     "DIR/locks ": "white space",
     "DIR/locks\xa0": "white space",
     "DIR /locks": "white space",

@@ -36,6 +36,9 @@ _MANGLED = {
     r"^~|/~(/|$)": "has a ~ that no shell has expanded; write the home directory in full",
     r"\$[A-Z_{(]|\{\{|(^|/)(\$\w|%\w+%)": "has a variable that nothing has expanded; write its value",
     r"\s#(?!\d)": "ends with a comment; put that on a line of its own",
+    r"([,;\\]|\\[nr])$": "ends with a separator or an escape that is not part of a path; remove that",
+    r"^([A-Z][A-Z_]*_[A-Z_]+)?=": "begins with the assignment of a variable; write only the value",
+    r"^None(/|$)": "is None, as if a variable were not set; name a directory",
     r"\?\w+=": "has options, which only the address of a server takes; remove them",
 }
 """Signs that a path has not reached laila as it was meant, each with the end of its message."""

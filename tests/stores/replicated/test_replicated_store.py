@@ -75,6 +75,7 @@ def test_invalid_arguments_create_nothing(tmp_path: Path, places: list[Path]) ->
         (["s3://bucket/x"], {}, "do not support s3"),
         ([3], {}, "not the location of a replica"),
         (["node1:7400"], {}, "looks like a node's address"),
+        ([",".join(map(str, places))], {}, "looks like several replicas"),
         ([node], {}, "needs the cluster's secret"),
         (
             [node, "laila://127.0.0.1:2/store", places[0]],
