@@ -39,6 +39,7 @@ from laila.replication.addresses import DEFAULT_POOL, NodesAddress, is_node
 from laila.servers.server_address import split, without_password
 from laila.system.closable import Closable
 from laila.system.display.prompt import Facts
+from laila.system.runtime import deadlines
 from laila.system.runtime.exits import at_exit_once
 from laila.system.runtime.forks import PerProcess, connected, notice_fork, unlocked_in_child
 from laila.trust.identity import client_identity
@@ -53,6 +54,7 @@ if TYPE_CHECKING:
     from laila.stores.shared import SharedArtifactStore
 
 STORE_ENV = "LAILA_STORE"
+_LOCK_TIMEOUT: float = deadlines.DefaultTimeout(30.0)
 _LOCK_OPTIONS = ("ttl", "prefix")
 """The options of an address that concern only its locks, as in `laila lock`."""
 _EXAMPLES = "laila://HOST:PORT/cluster/APPLICATION, postgresql://USER@HOST/DATABASE or s3://BUCKET/PREFIX"
@@ -110,7 +112,7 @@ _unpickled: dict[_Pickled, Connection] = {}
 """Those that pickles have opened. All tasks of a worker share one."""
 _unpickling = unlocked_in_child(threading.Lock())
 _agents: weakref.WeakSet[DistributedAgent] = weakref.WeakSet()
-_naming = unlocked_in_child(threading.Lock())
+_naming = unlocked_in_child(threading.RLock())
 
 
 class Connection(MemoryApi, TableSource, Closable):
@@ -180,12 +182,13 @@ class Connection(MemoryApi, TableSource, Closable):
 
     # -- the other parts --
 
-    def lock(self, name: str, *, timeout: float | None = 30.0, ttl: float | None = None) -> Lock:
+    def lock(self, name: str, *, timeout: float | None = _LOCK_TIMEOUT, ttl: float | None = None) -> Lock:
         """Return a lock that excludes all clients of this address, for `with` or `async with`.
 
         Args:
             name: The lock's name.
-            timeout: Seconds that `with` waits for another holder, or None for no limit.
+            timeout: Seconds that `with` waits for another holder, or None for no limit. If you give a number, it also
+                takes the place of the connection's timeout in an outage.
             ttl: Seconds after which a dead holder's lock is released. The default is 10.
 
         Raises:
@@ -236,7 +239,7 @@ class Connection(MemoryApi, TableSource, Closable):
         and the program waits for that at its exit.
         """
         dispatcher = self._dispatcher.opened
-        if dispatcher is not None and dispatcher.must_not_wait():
+        if deadlines.current() is not None or (dispatcher is not None and dispatcher.must_not_wait()):
             threading.Thread(target=self.close, name="laila-close", daemon=False).start()
             return
         with self._mutex:
@@ -310,7 +313,7 @@ class Connection(MemoryApi, TableSource, Closable):
             table = self._pool.table
         else:
             table = table_of(NodeTable(self._nodes_address, self._nodes), self._nodes_address.application)
-        return RetryingTable(table, create=create, max_outage=self.timeout)
+        return RetryingTable(table, create=create, timeout=self.timeout, is_detached=self._pool is not None)
 
     def _table_opener(self) -> Callable[[], RetryingTable]:
         return partial(_table_of_new_connection, self._given_address, self._keyring, self._identity_dir)

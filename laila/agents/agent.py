@@ -17,6 +17,7 @@ import uuid
 import warnings
 import weakref
 from collections.abc import Callable, Collection, Iterable, Mapping
+from contextvars import ContextVar
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Self, TypeVar, cast
 
@@ -83,31 +84,32 @@ _INTERRUPTIONS = (KeyboardInterrupt, GeneratorExit, Terminated)
 _Method = TypeVar("_Method", bound=Callable[..., Any])
 
 
-class _Call(threading.local):
-    is_running = False
-    must_close = False
+_running: ContextVar[DistributedAgent | None] = ContextVar("laila_agent", default=None)
+"""The agent whose method this thread is running."""
 
 
 def _interruptible(method: _Method) -> _Method:
-    """Let `close` interrupt a method.
+    """Give the requests of a method one deadline, and let `close` interrupt it.
 
     The `close` of a signal handler takes effect when the method ends, because that may hold mutexes. If the method
     loses its locks because another thread closes the agent, it raises Closed.
     """
 
+    def run(self: DistributedAgent, arguments: tuple[Any, ...], options: dict[str, Any]) -> Any:
+        _running.set(self)  # in the deadline's copy of the context
+        return method(self, *arguments, **options)
+
     @functools.wraps(method)
     def call(self: DistributedAgent, *arguments: Any, **options: Any) -> Any:
-        is_nested = self._call.is_running
         try:
-            self._call.is_running = True
-            return method(self, *arguments, **options)
+            return self._storage.deadline().run(run, self, arguments, options)
         except LockError:
             if self._closed:
                 self._require_open()
             raise
         finally:
-            self._call.is_running = is_nested
-            if self._call.must_close:
+            if self._closing_threads and threading.get_ident() in self._closing_threads:
+                self._closing_threads.discard(threading.get_ident())
                 self.close()
 
     return cast("_Method", call)
@@ -179,7 +181,8 @@ class DistributedAgent(AgentDirectory):
             raise BadValue(f"max_attempts must be a positive integer, not {max_attempts!r}")
         self.max_attempts = max_attempts
         self._closed = False
-        self._call = _Call()
+        self._closing_threads: set[int] = set()
+        """Those in which `close` has interrupted a method."""
         secret = secret_for(shared_path, secret)
         self._needs_certificate = secret is not None and trust is None and not isinstance(identity, Signer)
         if not isinstance(identity, Signer):
@@ -413,9 +416,12 @@ class DistributedAgent(AgentDirectory):
             raise BadValue("tasks must be a list or an iterator of names; wrap a single name in a list")
         retry_delay = _check_seconds("retry_delay", retry_delay, 0.0, MAX_RETRY_DELAY)
         worker = Worker(self._parts(), function, tasks, retry_delay)
-        self._workers.add(worker)
         try:
+            self._workers.add(worker)
             return worker.run()
+        except BaseException:
+            self._release_claims_of(worker)
+            raise
         finally:
             self._workers.discard(worker)
 
@@ -435,7 +441,7 @@ class DistributedAgent(AgentDirectory):
             prepare_run=self._prepare_run,
             own_claim=self._own_claim,
             look=self._look,
-            claim_task=self.claim_task,
+            claim_task=self._claim_for,
             publish_result=self.publish_result,
             release=self._release_for_retry,
         )
@@ -481,7 +487,6 @@ class DistributedAgent(AgentDirectory):
         names = [check_name("task", task_id) for task_id in task_ids]
         return self._tasks.pending(names, self.agent_id, self._holdings.leases)
 
-    @_interruptible
     def claim_task(self, task_id: str) -> bool:
         """Try to become the one agent that runs a task. From then on, only its holder can publish its result.
 
@@ -512,29 +517,51 @@ class DistributedAgent(AgentDirectory):
             BadName: `task_id` is not a valid name.
             StorageError: The directory cannot be used. If the claim was written, the next heartbeat releases it.
         """
+        claimant = object()
+        try:
+            return self._claim_for(claimant, task_id)
+        except BaseException:  # such as Ctrl-C: the caller will never work on it
+            self._release_claims_of(claimant)
+            raise
+
+    @_interruptible
+    def _claim_for(self, claimant: object, task_id: str) -> bool:
         self._require_open()
         if self._tasks.was_taken(check_name("task", task_id)) or self._tasks.looks_finished(task_id):
             return False
-        with self._holdings.changing(task_id) as is_first:  # from here on, heartbeats list the task
+        change = threading.Lock()
+        with change:
+            is_first = self._holdings.begin_change(task_id, change)  # from here on, heartbeats list the task
             claim = self._own_claim()
             self._start_keeper()
-            if self._closed or not is_first or not self._claim(task_id, claim):
+            if self._closed or not is_first or not self._claim(task_id, claim, claimant):
                 return False
         if self._closed:  # by another thread or a signal handler, which has missed this task
             self._release_all()
             return False
         return True
 
-    def _claim(self, task_id: str, claim: Claim) -> bool:
+    def _claim(self, task_id: str, claim: Claim, claimant: object) -> bool:
         self._release_if_abandoned(task_id)
         try:
             if claimed := self._tasks.claim(task_id, claim, is_working=task_id in self._holdings.tasks):
-                self._holdings.tasks.add(task_id)
+                self._holdings.tasks[task_id] = claimant
         except BaseException as error:
             if task_id not in self._holdings.tasks and not isinstance(error, UntrustedSigner):
                 self._holdings.abandoned[task_id] = claim
             raise
         return claimed
+
+    def _release_claims_of(self, claimant: object) -> None:
+        """Release the tasks of a call that an exception has ended. If that fails, the next heartbeat does it."""
+
+        def release(task_id: str) -> None:
+            with contextlib.suppress(LailaError):
+                self._release_for_retry(task_id, None, 0.0)
+
+        for task_id, holder in self._holdings.tasks.copy().items():
+            if holder is claimant:
+                clean_up(functools.partial(release, task_id))
 
     @_interruptible
     def release_task(self, task_id: str, error: BaseException | str | None = None) -> None:
@@ -556,7 +583,9 @@ class DistributedAgent(AgentDirectory):
             self._release(task_id, error, retry_delay)
 
     def _release(self, task_id: str, error: BaseException | str | None, retry_delay: float = 0.0) -> None:
-        with self._holdings.changing(task_id):
+        change = threading.Lock()
+        with change:
+            self._holdings.begin_change(task_id, change)
             if task_id in self._holdings.tasks:
                 failure = Failure() if error is None else Failure(failure_text(error), retry_delay)
                 self._holdings.abandoned.setdefault(task_id, failure)
@@ -564,7 +593,7 @@ class DistributedAgent(AgentDirectory):
                 self._storage.require()
                 self._release_if_abandoned(task_id)
             finally:
-                self._holdings.tasks.discard(task_id)
+                self._holdings.tasks.pop(task_id, None)
 
     def _release_if_abandoned(self, task_id: str) -> None:
         if (unwritten := self._holdings.abandoned.get(task_id)) is None:
@@ -580,8 +609,9 @@ class DistributedAgent(AgentDirectory):
     def _release_abandoned(self) -> None:
         for task_id in list(self._holdings.abandoned):
             # The caller has seen the error, and the next heartbeat tries again.
-            with self._holdings.changing(task_id) as is_first, contextlib.suppress(LailaError):
-                if is_first:
+            change = threading.Lock()
+            with change, contextlib.suppress(LailaError):
+                if self._holdings.begin_change(task_id, change):
                     self._release_if_abandoned(task_id)
 
     @_interruptible
@@ -650,7 +680,7 @@ class DistributedAgent(AgentDirectory):
         at = self._clock.now() if claimed else 0
         record = Result(task_id, self.agent_id, value, iso(self._clock.wall()), at=at)
         stored = self._tasks.publish(record, self._holdings.leases, claimed=claimed)
-        self._holdings.tasks.discard(task_id)
+        self._holdings.tasks.pop(task_id, None)
         if claimed and self._storage.is_remote:  # the last heartbeat has checked the registration
             return stored.describe() | {"registered": self._registration is not None}
         return self._describe([stored])[0]
@@ -750,8 +780,9 @@ class DistributedAgent(AgentDirectory):
         self._closed = True
         for worker in self._workers.copy():
             worker.wake()
-        self._call.must_close = self._call.is_running
-        if not self._call.must_close:
+        if _running.get() is self:
+            self._closing_threads.add(threading.get_ident())
+        else:
             self._storage.close(self._leave)
 
     @_interruptible

@@ -25,7 +25,7 @@ import contextlib
 import math
 import threading
 import uuid
-from collections.abc import Callable, Collection, Container, Iterator, Mapping
+from collections.abc import Callable, Collection, Container, Mapping
 from dataclasses import replace
 from typing import NamedTuple
 
@@ -166,32 +166,37 @@ class Holdings:
 
     def leave_to_parent(self) -> None:
         """Start without a lease and without tasks, as a forked child must."""
-        self.tasks: set[str] = set()
-        """The tasks that were claimed, and neither finished nor released. They may have been taken over."""
+        self.tasks: dict[str, object] = {}
+        """The tasks that were claimed and have not ended, each with its claimant. They may have been taken over."""
         self.leases: set[str] = set()
         """The ids of all leases taken here. A claim that outlives its lease still counts until it is taken over."""
         self.abandoned: dict[str, Claim | Failure] = {}
         """The tasks that must still be released, each with the claim or the failure that could not be written."""
         self.horizons: dict[object, int] = {}
         """For each running worker loop, the time from which on clean-up must spare finished tasks."""
-        self._changing: list[str] = []
+        self._changes: dict[threading.Lock, str] = {}
         self._claim: Claim | None = None
 
-    @contextlib.contextmanager
-    def changing(self, task_id: str) -> Iterator[bool]:
-        """Mark a task as being claimed or released, and yield whether no other thread is doing that."""
+    def begin_change(self, task_id: str, change: threading.Lock) -> bool:
+        """Mark a task as being claimed or released, and return whether no other thread is doing that.
+
+        The mark lasts while the caller holds `change`, which the interpreter releases whatever interrupts the caller.
+        """
         with self._changing_mutex:
-            is_first = task_id not in self._changing
-            self._changing.append(task_id)
-        try:
-            yield is_first
-        finally:
-            self._changing.remove(task_id)
+            is_first = task_id not in self._changing()
+            self._changes[change] = task_id
+        return is_first
+
+    def _changing(self) -> list[str]:
+        for change in self._changes.copy():
+            if not change.locked():
+                self._changes.pop(change, None)
+        return list(self._changes.copy().values())
 
     def await_changes(self, timeout: float) -> None:
         """Wait up to `timeout` seconds until no task is being claimed or released."""
         end = SYSTEM.now() + timeout
-        while self._changing and SYSTEM.now() < end:
+        while self._changing() and SYSTEM.now() < end:
             SYSTEM.sleep(0.01)
 
     def claim_if_renewed_since(self, at: float) -> Claim | None:
@@ -243,9 +248,7 @@ class Holdings:
         if self._claim is not None:
             self._claim = replace(claim, renewals=self._renewals)
         # A task joins the next of these before it leaves the one before, so this order misses none.
-        held = frozenset(
-            map(task_digest, [*self._changing.copy(), *self.tasks.copy(), *self.abandoned.copy()])
-        )
+        held = frozenset(map(task_digest, [*self._changing(), *self.tasks.copy(), *self.abandoned.copy()]))
         horizon = min(self.horizons.copy().values(), default=0)
         self._stored.write(_name(claim), Heartbeat(claim.lease, self._renewals, at, held, horizon))
         self._claim = replace(claim, renewals=self._renewals, at=at)

@@ -35,13 +35,15 @@ from laila.agents.signatures import Signatures
 from laila.agents.storage import AgentStorage, RegistrationChange
 from laila.agents.task_logs import Record, TaskLogs, Wait
 from laila.artifacts import TrustSet
-from laila.connection.retrying_table import Overwritten, between_calls
+from laila.connection.retrying_table import Overwritten
 from laila.coordination.table import ANY_VERSION, StoredRow, Table
 from laila.errors import ArtifactError
 from laila.stores import rows
 from laila.system.name_rules import check_name
 from laila.system.runtime.clock import SYSTEM, Clock
+from laila.system.runtime.deadlines import Deadline
 from laila.system.runtime.interrupts import clean_up
+from laila.system.runtime.reentry import between_requests
 
 log = logging.getLogger("laila.agents")
 AGENTS = "agents"
@@ -81,6 +83,9 @@ class PoolStorage(AgentStorage):
         self.leases = _HeartbeatRows(table, self.clock, _LEASES, opener)
         self.logs = _TaskRows(table, clock)
 
+    def deadline(self) -> Deadline:
+        return self._table.deadline()
+
     def require(self) -> None:
         """Do nothing, because each request reports by itself that the pool is unreachable."""
 
@@ -111,7 +116,7 @@ class PoolStorage(AgentStorage):
             self._table.close()
 
         self._table.end_waits()  # a signal handler may have interrupted one
-        between_calls(partial(clean_up, leave))
+        between_requests(partial(clean_up, leave))
 
 
 @dataclass(frozen=True, slots=True)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import math
 import os
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
@@ -19,6 +20,7 @@ from laila.stores.shared.store_directory import SUFFIX, names_in
 from laila.system.files.durable_files import reported, sync_directory
 from laila.system.files.revalidation import SMB
 from laila.system.runtime.clock import Clock
+from laila.system.runtime.deadlines import Deadline
 
 
 class VolumeStorage(AgentStorage):
@@ -34,6 +36,9 @@ class VolumeStorage(AgentStorage):
         self.beats = _HeartbeatFiles(files, self.clock, files.agents, BEAT_SUFFIX)
         self.leases = _HeartbeatFiles(files, self.clock, files.leases, "")
         self.logs = VolumeTaskLogs(files, clock)
+
+    def deadline(self) -> Deadline:
+        return Deadline(math.inf, math.inf)  # a system call takes no timeout
 
     def require(self) -> None:
         self.files.require()

@@ -14,6 +14,7 @@ from laila.agents.signatures import Signatures
 from laila.agents.task_logs import Record, TaskLogs, Wait
 from laila.errors import ArtifactError
 from laila.servers.store_argument import StoreArgument
+from laila.system.runtime.deadlines import Deadline
 
 
 class Heartbeats(Protocol):
@@ -57,6 +58,9 @@ class AgentStorage(Protocol):
     logs: TaskLogs
     is_remote: bool
     """Whether each access is a request, so that a lease is checked only with each heartbeat."""
+
+    def deadline(self) -> Deadline:
+        """Return the deadline of a call that begins now, which all of its requests share."""
 
     def require(self) -> None:
         """Raise StorageError if the storage has become unreachable in a way that reads would not show."""

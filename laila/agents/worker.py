@@ -92,7 +92,7 @@ class AgentParts:
     prepare_run: Callable[[], None]
     own_claim: Callable[[], Claim]
     look: Callable[[Collection[str], Mapping[str, Claim]], dict[str, TaskState]]
-    claim_task: Callable[[str], bool]
+    claim_task: Callable[[object, str], bool]
     publish_result: Callable[[str, Mapping[str, Any]], object]
     release: Callable[[str, BaseException | None, float], None]
 
@@ -362,7 +362,7 @@ class Worker:
         self._names_are_new = False
         if self._persist(lambda: agent.tasks.looks_finished(task_id)):
             self._end(task_id, Status.FINISHED)
-        elif self._persist(partial(agent.claim_task, task_id)):
+        elif self._persist(partial(agent.claim_task, self, task_id)):
             self._work_on(task_id)
             self._names_are_new = task_id == self._newest and task_id not in self._pending
             return
@@ -414,7 +414,7 @@ class Worker:
             except LockLost as error:
                 self._release(task_id, None)
                 # The storage may have lost the claim, or whoever took the task over may have given it up.
-                if not self._persist(partial(agent.claim_task, task_id)):
+                if not self._persist(partial(agent.claim_task, self, task_id)):
                     self._check_stop()
                     self._warn("the result of task %r is discarded: %s", task_id, error)
                     return False

@@ -32,7 +32,7 @@ from typing import Any
 
 from laila.connection import attempts
 from laila.connection.calls import Call, EntryOrder, Stage
-from laila.connection.retries import may_repeat, retry_pauses
+from laila.connection.retries import LARGE_WRITE, may_repeat, retry_pauses
 from laila.connection.routes import Route
 from laila.entries.call_future import CallFuture
 from laila.entries.keyed_executor import MAX_GROUP, KeyedExecutor
@@ -46,7 +46,7 @@ from laila.net.network import drain_timeout
 from laila.net.transport.link import Link
 from laila.pools.backend import MAYBE_CHANGED, is_transient
 from laila.pools.base import Pool
-from laila.system.runtime import deadlines, interrupts
+from laila.system.runtime import interrupts, reentry
 from laila.system.runtime.activity import Activity
 from laila.system.runtime.deadlines import GRACE, Deadline
 
@@ -65,8 +65,6 @@ _CROWD = 3
 """With more unfinished calls than this, small writes are committed together."""
 _MAX_GROUPS = 2
 """The most group commits at once. The writes that come meanwhile form the next one."""
-_LARGE = 1 << 20
-"""A write of more bytes is left to the server's own timeout, because its upload reports no progress."""
 
 _NEW = Stage.NEW  # looking up members of an enum is slow
 _WITH_CALLER = Stage.WITH_CALLER
@@ -172,7 +170,7 @@ class Dispatcher:
     def must_not_wait(self) -> bool:
         """Whether this thread is needed for the answers: it is laila's own, or in the middle of a call."""
         is_own = threading.get_ident() == self._thread.ident or self.route.is_io_thread()
-        return is_own or deadlines.current() is not None
+        return is_own or reentry.is_in_request()
 
     def wait_for(self, call: Call, until: float | None) -> None:
         """Return when a call has ended, or at the monotonic time `until`."""
@@ -185,10 +183,7 @@ class Dispatcher:
             return
         if self.must_not_wait():
             self._wake()
-            raise RuntimeError(
-                f"{future.what} has started, but a callback, a finalizer or a signal handler cannot wait for it while "
-                "its thread is in the middle of another call; wait after the handler has returned"
-            )
+            raise RuntimeError(f"{future.what} has started, but {reentry.REFUSAL}")
         if until is None:
             self._habit.waits = True
             if self._is_crowded(call):
@@ -196,7 +191,7 @@ class Dispatcher:
                     self._wake()
                 future.block(None)
             elif call.stage is _NEW and call.thread == threading.get_ident():
-                call.deadline.run(self._run_in_caller, call)
+                call.deadline.run_request(self._run_in_caller, call)
         if not future.done:
             self._wake()
             future.block(until)
@@ -664,7 +659,7 @@ class Dispatcher:
         if (
             call.stage is Stage.WITH_WORKER
         ):  # the client of replicas obeys the deadline, and knows what has happened
-            return call.activity is None or _size_of(call) > _LARGE
+            return call.activity is None or _size_of(call) > LARGE_WRITE
         return call.has_own_timeout and not self.route.is_settled
 
     def _timeout_of(self, call: Call) -> LailaError:
@@ -738,8 +733,8 @@ def _serve(inbox: queue.SimpleQueue[Callable[[], Any] | None]) -> None:
 def _watched(call: Call, work: Callable[[], Any]) -> Any:
     """Run work for a call, so that its stations know the deadline and report their progress."""
     if call.activity is not None:
-        return call.deadline.run(call.activity.run_to_end, work)
-    return call.deadline.run(work)
+        return call.deadline.run_request(call.activity.run_to_end, work)
+    return call.deadline.run_request(work)
 
 
 def _require_room_for_wait(waiting: int, link: Link) -> None:

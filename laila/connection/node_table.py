@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
@@ -13,7 +14,7 @@ from laila.coordination.lock_queue import NAMED_LOCKS, LockAnswers, LockCall, Re
 from laila.coordination.table import StoredRow, Table, TableInfo, Waiters
 from laila.entries.lock_operations import lock_request
 from laila.entries.table_operations import MAX_KEYS, TABLE_SERVICE, TableRequest
-from laila.errors import BadConfig, LailaError, PeerLost, StorageError
+from laila.errors import BadConfig, DeadlineExceeded, LailaError, PeerLost, StorageError
 from laila.net.futures import Future
 from laila.net.link_future import LinkFuture
 from laila.net.long_poll import MAX_HOLD
@@ -25,9 +26,13 @@ from laila.replication.replica_table import ReplicaTable
 from laila.servers.store_argument import StoreArgument
 from laila.system.files.extents import THRESHOLD
 from laila.system.files.reserve import is_full
+from laila.system.runtime import deadlines
+from laila.system.runtime.activity import stop_if_abandoned
 from laila.system.runtime.forks import PerProcess
 from laila.trust.keyring import Secret
 
+_CANCEL_POLL = 1.0
+"""Seconds after which a request sees that its coroutine was cancelled."""
 _Rows = list[tuple[str, bytes, bool] | None]
 _Await = Callable[[Future], None]
 """Returns when a long poll has ended."""
@@ -232,6 +237,7 @@ class NodeTable(Table):
             if await_answer is not None:
                 future.long_poll = True
                 await_answer(future)
+            self._finish(future)
             return result_of(future, shape)
         except LailaError as error:
             if is_transient(error):
@@ -239,6 +245,18 @@ class NodeTable(Table):
             raise
         finally:
             future.abandon()
+
+    def _finish(self, future: LinkFuture) -> None:
+        """Return when a request has ended. Raises PeerLost if it makes no progress until the call's deadline."""
+        deadline = deadlines.current()
+        while deadline is not None and not future.done:
+            with suppress(DeadlineExceeded):
+                future.finish(min(deadline.allowance, _CANCEL_POLL))
+            if not future.done:
+                stop_if_abandoned()
+                deadline.advance(future.progressed_at)
+                if deadline.has_passed:
+                    raise PeerLost(f"no node of {self.location} has answered within {deadline.seconds:g} s")
 
 
 @dataclass(slots=True)

@@ -102,7 +102,7 @@ def open_table(
         lazily: Contact no server yet. The first call then raises what this would.
         create: Give a new table its id. A program that only reads passes False.
         clock: Times the retries during an outage.
-        beside: As for `open_pool`.
+        beside: The pool of a connection, as for `open_pool`.
 
     Raises:
         BadConfig: The address cannot be served. The message has no password.
@@ -132,7 +132,9 @@ def open_table(
                 else _checked(storage)
             ).table
             info = None if lazily else _info(table, create=create)
-        return RetryingTable(table, info, opened.pop_all().close, clock, create=create)
+        return RetryingTable(
+            table, info, opened.pop_all().close, clock, create=create, is_detached=beside is not None
+        )
 
 
 def _info(table: Table, *, create: bool) -> TableInfo:

@@ -59,6 +59,7 @@ from laila.replication.client import Client, end_feeds
 from laila.replication.links import Links, StillConnecting
 from laila.replication.remote import RemoteTransport
 from laila.replication.served_names import pools_of, refuse_replica
+from laila.system.runtime import deadlines
 from laila.system.runtime.clock import SYSTEM
 from laila.system.runtime.mutex import Condition
 from laila.system.runtime.timers import call_later
@@ -301,7 +302,7 @@ class PoolNodes:
 
         if not is_settled():
             with self._changed:
-                self._changed.wait_for(is_settled, COMPARISON_TIMEOUT + 2 * SURVEY_INTERVAL)
+                self._changed.wait_for(is_settled, deadlines.within(COMPARISON_TIMEOUT + 2 * SURVEY_INTERVAL))
         view = self.view
         if view.nodes or (view.replicas is not None and view.replicas.has_leader):
             return view

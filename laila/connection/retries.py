@@ -10,6 +10,8 @@ from laila.system.runtime.backoff import doubling
 
 MAX_OUTAGE = 30.0
 """Seconds for which a call is repeated, unless it or its connection has another timeout."""
+LARGE_WRITE = 1 << 20
+"""A write of more bytes to a server is left to that one's own timeout, because its upload reports no progress."""
 _FIRST_PAUSE = 0.01
 _MAX_PAUSE = 1.0
 

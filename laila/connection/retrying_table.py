@@ -7,20 +7,21 @@ requires. If it then fails, the row shows whose write has won.
 from __future__ import annotations
 
 import math
-import threading
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import TypeVar
 
 from laila.codec import Buffer
-from laila.connection.retries import MAX_OUTAGE, retry_pauses
+from laila.connection.detached import run_detached
+from laila.connection.retries import LARGE_WRITE, MAX_OUTAGE, retry_pauses
 from laila.coordination.lock_queue import LockCall, Reply, Submission
 from laila.coordination.table import ListedRow, StoredRow, Table, TableInfo
-from laila.errors import Closed, LailaError, OutcomeUnknown
+from laila.errors import Closed, LailaError, OutcomeUnknown, StorageError, Unreachable
 from laila.pools.backend import MAYBE_CHANGED, is_transient, may_have_run
-from laila.system.runtime import deadlines, interrupts
+from laila.system.runtime import deadlines, interrupts, reentry
 from laila.system.runtime.activity import stop_if_abandoned
 from laila.system.runtime.clock import SYSTEM, Clock
+from laila.system.runtime.deadlines import Deadline
 from laila.system.runtime.forks import notice_fork
 
 T = TypeVar("T")
@@ -32,51 +33,11 @@ class Overwritten(OutcomeUnknown):
     """A write got no answer, and the row is another writer's now. Only its content can tell which came first."""
 
 
-class _Calls(threading.local):
-    deferred: list[Callable[[], None]] | None = None
-    """The actions that wait for the end of this thread's call; None outside of a call."""
-
-
-_calls = _Calls()
-
-
-def between_calls(action: Callable[[], None]) -> None:
-    """Run an action that uses a table. In a signal handler, it waits for the end of the call that was interrupted.
-
-    That call may hold locks of its connection, on which another call in the same thread would deadlock.
-    """
-    if _calls.deferred is None:
-        action()
-    else:
-        _calls.deferred.append(action)
-
-
-class Outage:
-    """Tells for how long calls have been failing. Once that exceeds `limit` seconds, each is tried only once."""
-
-    def __init__(self, limit: float | None, clock: Clock = SYSTEM) -> None:
-        self._limit = limit
-        self._clock = clock
-        self._first_failure = -math.inf
-        self._last_failure = -math.inf
-
-    def allows_retry(self, call_began: float) -> bool:
-        """Note a failure, and return whether neither this call nor all calls have been failing for too long."""
-        limit = MAX_OUTAGE if self._limit is None else self._limit
-        if call_began - self._last_failure > limit:
-            self._first_failure = call_began
-        now = self._clock.now()
-        self._last_failure = now
-        return now - min(self._first_failure, call_began) < limit
-
-    def end(self) -> None:
-        self._last_failure = -math.inf
-
-
 class RetryingTable(Table):
     """Repeats the calls on another table. `on_close` releases that one. A closed table raises Closed.
 
-    With `create`, its first call gives a new table its id, and checks its format. `max_outage` replaces `MAX_OUTAGE`.
+    With `create`, its first call gives a new table its id, and checks its format. A call is given up after `timeout`
+    seconds without progress, which default to `MAX_OUTAGE`. With `is_detached`, it is made in another thread.
     """
 
     def __init__(
@@ -87,7 +48,8 @@ class RetryingTable(Table):
         clock: Clock = SYSTEM,
         *,
         create: bool = False,
-        max_outage: float | None = None,
+        timeout: float | None = None,
+        is_detached: bool = False,
     ) -> None:
         self.location = table.location
         self.argument = table.argument
@@ -97,7 +59,15 @@ class RetryingTable(Table):
         self._clock = clock
         self._closed = False
         self._must_create = create and info is None
-        self._outage = Outage(max_outage, clock)
+        self._timeout = timeout
+        self._is_detached = is_detached
+        self._failure: tuple[float, str] | None = None
+        """When and how the last attempt has failed, unless one has succeeded since."""
+
+    def deadline(self, wait: float = 0.0) -> Deadline:
+        """Return the deadline of this thread's call, or a new one. `wait` is how long its answer may be held back."""
+        timeout = MAX_OUTAGE if self._timeout is None else self._timeout
+        return deadlines.current() or Deadline(wait + timeout, timeout, self._clock.now)
 
     def info(self) -> TableInfo:
         return self._info or self._repeat(lambda: self._info or self._table.info())
@@ -132,7 +102,9 @@ class RetryingTable(Table):
     def put(self, key: str, version: str | None, value: Buffer = b"", summary: bytes = b"") -> str | None:
         """Write a row on a condition, as `Table.put` does. Two writers must not have equal rows. Raises Overwritten."""
         doubts: list[LailaError] = []
-        written = self._repeat(partial(self._table.put, key, version, value, summary), doubts)
+        written = self._repeat(
+            partial(self._table.put, key, version, value, summary), doubts, size=len(value)
+        )
         if written is not None or not doubts:
             return written
         (row,) = self._repeat(partial(self._table.get, [key]), doubts)
@@ -152,8 +124,9 @@ class RetryingTable(Table):
 
     def wait(self, key: str, version: str | None, timeout: float, *, patient: bool = False) -> bool:
         deadline = self._clock.now() + timeout
+        wait = partial(self._table.wait, key, version, timeout, patient=patient)
         try:
-            return self._once(partial(self._table.wait, key, version, timeout, patient=patient))
+            return self._once(wait, self.deadline(timeout))
         except LailaError as error:
             if not (self._closed or is_transient(error)):
                 raise
@@ -164,10 +137,10 @@ class RetryingTable(Table):
         return False
 
     def submit_lock_calls(self, calls: Sequence[LockCall], reply: Reply) -> Submission:
-        return self._once(partial(self._table.submit_lock_calls, calls, reply))
+        return self._once(partial(self._table.submit_lock_calls, calls, reply), self.deadline())
 
     def persist(self, call: Callable[[], T]) -> T:
-        return self._repeat(call)
+        return self._repeat(call, is_request=False)
 
     def end_waits(self) -> None:
         self._table.end_waits()
@@ -175,61 +148,84 @@ class RetryingTable(Table):
     def close(self) -> None:
         self._closed = True
         self.end_waits()
-        between_calls(self._on_close)
+        reentry.between_requests(self._on_close)
 
-    def _repeat(self, call: Callable[[], T], doubts: list[LailaError] | None = None) -> T:
-        """Repeat a call while its errors are transient.
+    def _repeat(
+        self,
+        call: Callable[[], T],
+        doubts: list[LailaError] | None = None,
+        *,
+        size: int = 0,
+        is_request: bool = True,
+    ) -> T:
+        """Repeat a call while its errors are transient. Unless `is_request`, it makes requests on this table itself.
 
-        For a write, `doubts` collects the errors of the attempts that may have taken effect.
+        For a write of `size` bytes, `doubts` collects the errors of the attempts that may have taken effect.
         """
+        deadline = self.deadline()
+        self._require_time(deadline, doubts)
         pauses = retry_pauses()
-        began = self._clock.now()
         while True:
             try:
                 if self._must_create:
-                    self._info = self._once(self._table.info)
+                    self._info = self._once(self._table.info, deadline)
                     self._must_create = False
-                result = self._once(call)
+                result = self._once(call, deadline, size) if is_request else deadline.run(call)
             except LailaError as error:
+                interrupts.raise_signal_behind(error)
                 if doubts is not None and may_have_run(error) and not self._must_create:
                     doubts.append(error)
                 if self._closed:
                     raise Closed(
                         f"{self.location} was closed" + (f"; {MAYBE_CHANGED}" if doubts else "")
                     ) from None
-                if not (is_transient(error) and self._has_time(began)):
+                if is_transient(error):
+                    self._failure = deadline.now(), str(error)
+                if not is_transient(error) or deadline.has_passed:
                     if doubts and not may_have_run(error):
                         raise OutcomeUnknown(f"{error}; {MAYBE_CHANGED}") from error
                     raise
             else:
-                self._outage.end()
-                deadlines.note_answer()
+                self._failure = None
+                deadline.advance(deadline.now())
                 return result
-            self._clock.sleep(next(pauses))
+            self._clock.sleep(min(next(pauses), deadline.allowance))
 
-    def _has_time(self, began: float) -> bool:
-        """Note a failure, and return whether the call may be repeated. A wait has a deadline of its own."""
-        is_allowed = self._outage.allows_retry(began)
-        deadline = deadlines.current()
-        return is_allowed if deadline is None else not deadline.has_passed
+    def _require_time(self, deadline: Deadline, doubts: list[LailaError] | None) -> None:
+        """Fail a call that has spent its time in an outage, as behind another thread. Other delays do not count."""
+        if not deadline.has_passed:
+            return
+        failure = self._failure
+        if failure is None or failure[0] < deadline.began:
+            deadline.advance(deadline.now())
+        elif doubts:
+            raise OutcomeUnknown(f"{failure[1]}; {MAYBE_CHANGED}")
+        else:
+            raise Unreachable(f"{self.location} has not answered within {deadline.seconds:g} s: {failure[1]}")
 
-    def _once(self, call: Callable[[], T]) -> T:
+    def _once(self, call: Callable[[], T], deadline: Deadline, size: int = 0) -> T:
         if self._closed:
             raise Closed("it was closed")
+        if reentry.is_in_request():
+            raise RuntimeError(f"a call on {self.location} was not made: {reentry.REFUSAL}")
         notice_fork()
         stop_if_abandoned()
-        outer = _calls.deferred
-        deferred: list[Callable[[], None]] = []
+        if self._is_detached:
+            limit = deadline if size <= LARGE_WRITE else Deadline(math.inf, math.inf)
+            run = partial(deadline.run, run_detached, call, limit, partial(self._silence, deadline))
+        else:
+            run = partial(deadline.run_request, call)
         try:
-            _calls.deferred = deferred
-            result = call()
+            result: T = run()
         except KeyboardInterrupt:
             interrupts.note_interrupt()
             raise
-        else:
-            interrupts.note_answer()
-            return result
-        finally:
-            _calls.deferred = outer
-            for action in deferred:
-                between_calls(action)
+        interrupts.note_answer()
+        return result
+
+    def _silence(self, deadline: Deadline) -> StorageError:
+        return StorageError(
+            f"{self.location} has not answered within {deadline.seconds:g} s",
+            reason="ETIMEDOUT",
+            executed="maybe",
+        )

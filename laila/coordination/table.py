@@ -37,7 +37,11 @@ from laila.errors import Busy, Closed
 from laila.servers.server_clock import ServerClock
 from laila.servers.store_argument import StoreArgument
 from laila.system.closable import Closable
+from laila.system.runtime import deadlines
+from laila.system.runtime.activity import stop_if_abandoned, wake_if_abandoned
 from laila.system.runtime.clock import SYSTEM, Clock, Pace
+from laila.system.runtime.deadlines import Deadline
+from laila.system.runtime.reentry import while_idle
 from laila.system.runtime.subscriptions import Subscription, Wake
 
 T = TypeVar("T")
@@ -166,6 +170,10 @@ class Table(Closable):
     def submit_lock_calls(self, calls: Sequence[LockCall], reply: Reply) -> Submission:
         """Make calls on the queues of locks once, without blocking. `reply` gets the outcome, unless this raises."""
 
+    def deadline(self) -> Deadline:
+        """Return the deadline of a call that begins now, or that of the call which this thread is running."""
+        return deadlines.current() or Deadline(math.inf, math.inf)
+
     def persist(self, call: Callable[[], T]) -> T:
         """Make a call on this table, and repeat it during an outage if the table does so with its own."""
         return call()
@@ -243,10 +251,12 @@ class Waiters:
         """Sleep until a wake-up, for at most this long. Return whether a change is certain. Raises Closed."""
         is_certain = False
         if not self._ended:
+            wake_if_abandoned(partial(wakeups.put, False))
             with suppress(Empty):
-                is_certain = wakeups.get(timeout=min(max(seconds, 0.0), _MAX_PAUSE))
+                is_certain = while_idle(partial(wakeups.get, timeout=min(max(seconds, 0.0), _MAX_PAUSE)))
                 while True:  # one read serves all that have piled up
                     is_certain |= wakeups.get_nowait()
+        stop_if_abandoned()
         if self._ended:
             raise Closed("the table was closed while this call waited for a change")
         return is_certain

@@ -20,15 +20,16 @@ lines to connect it, and in return can be read without two further base classes.
 from __future__ import annotations
 
 import math
-import sys
 from _thread import LockType, allocate_lock
 from abc import ABC, abstractmethod
+from collections.abc import Coroutine
 from dataclasses import dataclass, field
 from functools import partial
-from types import EllipsisType, FrameType
+from types import EllipsisType
 from typing import Any, ClassVar, Self
 
 from laila.errors import BadValue, LockError, LockLost, LockReentered, LockTimeout, LockUnavailable
+from laila.locks.blocks import Block, BlockExit, entered_block
 from laila.locks.callers import (
     Deadline,
     Holder,
@@ -42,6 +43,7 @@ from laila.system.closable import Closable
 from laila.system.name_rules import check_name
 from laila.system.runtime import forks
 from laila.system.runtime.clock import SYSTEM, Clock
+from laila.system.runtime.deadlines import DefaultTimeout
 from laila.system.runtime.interrupts import clean_up, clean_up_briefly, is_interrupted, note_answer
 
 __all__ = ["Deadline", "Hold", "Holder", "Lock", "LockCapabilities", "LockService", "node_name"]
@@ -107,6 +109,7 @@ class Hold(ABC):
     since: float
     purpose: str
     _owner: object = field(default=None, init=False)  # the thread or task; None until `acquire` returns it
+    _block: Block | None = field(default=None, init=False)
     _loss: str = field(default="", init=False)
     _released: LockType = field(default_factory=allocate_lock, init=False)
     """Acquired by the first call of `release`, and never released."""
@@ -128,6 +131,11 @@ class Hold(ABC):
     @abstractmethod
     def _unlock(self) -> None:
         """Release the lock, even when it was lost, and keep nothing open for it. Called once; must not raise."""
+
+    def _unlock_later(self) -> None:
+        """Have the lock released without waiting, whatever has become of an earlier `_unlock`. Must not raise."""
+        if self._released.acquire(False):
+            self._unlock()
 
     def _descriptor(self) -> int | None:
         """Return the file or socket that keeps the lock held while any process has it open, if there is one."""
@@ -215,17 +223,29 @@ class Hold(ABC):
 
     def release(self) -> None:
         """Release the lock. It is not an error to call this again, or after the lock was lost."""
-        if not self._released.acquire(False):
-            return
         try:
-            self._unlock()  # first, because others wait for it
-        finally:
-            self._unregister()
+            if self._released.acquire(False):
+                self._unlock()  # first, because others wait for it
+                self._unregister()
+        except BaseException:  # such as Ctrl-C
+            self._abandon()
+            raise
+
+    def _abandon(self) -> None:
+        """End a hold whose release was interrupted, or would wait in vain."""
+        self._unlock_later()
+        self._unregister()
+
+    def _release_if_orphaned(self) -> None:
+        """Release it if its `with` block has ended, and an exception has kept that from doing so."""
+        if self._block is not None and self._block.has_ended and not self._released.locked():
+            self._abandon()
 
     def _unregister(self) -> None:
-        # Only once: the same caller may have a new hold by the next call.
-        owner, self._owner = self._owner, None
-        self._lock._holds.pop((self._lock.name, owner), None)
+        key = self._lock.name, self._owner
+        if self._lock._holds.get(key) is self:  # the same caller may have a new hold by the next call
+            self._lock._holds.pop(key, None)
+        self._owner = None
 
     async def release_async(self) -> None:
         """Release the lock without blocking the event loop. A cancelled call still releases."""
@@ -257,29 +277,63 @@ class Hold(ABC):
         return f"<{type(self).__name__} {self.name!r} {mode} token={self.token} {state}>"
 
 
-class _OpenBlocks(dict[Hold, FrameType]):
-    """The holds of the `with` blocks that are open on one object, oldest first, with the frames that run the blocks.
+class _BlockManager(ABC):
+    """Acquires a lock for a `with` block, and releases it at the end, in whichever thread or task that is."""
 
-    There are several if they are shared, or if one was lost. A block in a generator may end in another thread or task
-    than it began in, but its frame stays the same.
-    """
+    __slots__ = ("_wrapped",)
 
-    def end(self, frame: FrameType) -> Hold:
-        """Remove and return the hold of the block that ends in this frame."""
+    def __init__(self) -> None:
+        self._wrapped: dict[Hold, bool] = {}
+        """The holds that a wrapper such as `ExitStack` has entered, oldest first: shared ones, or lost ones."""
+
+    @abstractmethod
+    def _request(self) -> tuple[Lock, float | None, bool, str]:
+        """Return the lock, and the arguments of `acquire`."""
+
+    def __enter__(self) -> Hold:
+        block = entered_block(self)
+        lock, timeout, shared, purpose = self._request()
+        hold = lock._try_for(timeout, shared, purpose, block)
+        if hold is None:
+            raise lock._timeout_error(timeout)
+        if block is None:
+            self._wrapped[hold] = True
+        return hold
+
+    async def __aenter__(self) -> Hold:
+        block = entered_block(self)
+        lock, timeout, shared, purpose = self._request()
+        hold = await lock._acquire_async(timeout, shared, purpose, block)
+        if block is None:
+            self._wrapped[hold] = True
+        return hold
+
+    def _exit(self, block: Block | None) -> None:
+        self._ending_hold(block).release()
+
+    def _exit_async(self, block: Block | None) -> Coroutine[Any, Any, None]:
+        hold = self._ending_hold(block)
+        hold._block = None  # the block ends before the coroutine runs
+        return hold.release_async()
+
+    __exit__ = BlockExit(_exit)
+    __aexit__ = BlockExit(_exit_async)
+
+    def _ending_hold(self, block: Block | None) -> Hold:
+        if block is not None:
+            hold: Hold = block.hold
+            block.hold = None  # the two refer to each other
+            return hold
         while True:
-            blocks = self.copy()
-            holds = list(blocks)
-            if len(holds) > 1:
-                # A wrapper such as ExitStack enters and exits in different frames. Of exclusive holds, the oldest has
-                # ended already, so choosing it never takes the lock from a block that is still open.
-                of_frame = [hold for hold in holds if blocks[hold] is frame]
-                of_caller = [hold for hold in holds if hold.shared and hold._owner is current_owner()]
-                holds = of_frame or of_caller or holds[:1]
-            if self.pop(holds[-1], None) is not None:  # or else another thread chose the same one
-                return holds[-1]
+            holds = list(self._wrapped.copy())
+            # Of exclusive holds, the oldest has ended already, so it is never one whose block is still open.
+            of_caller = [hold for hold in holds if hold.shared and hold._owner is current_owner()]
+            hold = of_caller[-1] if of_caller else holds[0]
+            if self._wrapped.pop(hold, False):  # or else another thread chose the same one
+                return hold
 
 
-class Lock:
+class Lock(_BlockManager):
     """A named readers-writer lock, returned by `LockService.lock`. Thread-safe, but not re-entrant.
 
     `with lock as hold:` and `async with lock as hold:` acquire it exclusively, waiting up to `timeout` seconds. A
@@ -302,12 +356,15 @@ class Lock:
     """
 
     def __init__(self, service: LockService, name: str, timeout: float | None) -> None:
+        super().__init__()
         self.service = service
         self.name = name
         self.timeout = timeout
         self.state = service._state_for(name)
         self._holds = service._holds
-        self._blocks = _OpenBlocks()
+
+    def _request(self) -> tuple[Lock, float | None, bool, str]:
+        return self, self.timeout, False, ""
 
     def holder(self) -> Holder | None:
         """Return the exclusive holder as far as the service knows, or None if there is none or it has died.
@@ -341,21 +398,23 @@ class Lock:
         """Acquire the lock and return the hold, or return None immediately if the lock is not free."""
         return self._try_for(0, shared, purpose)
 
-    def _try_for(self, timeout: float | None, shared: bool, purpose: str) -> Hold | None:
+    def _try_for(
+        self, timeout: float | None, shared: bool, purpose: str, block: Block | None = None
+    ) -> Hold | None:
         deadline = Deadline(timeout, None, self.service.clock)
         owner = current_owner()
         self._check_request(owner, purpose, deadline.timeout != 0)
         hold = None
         try:
             hold = self._acquire(deadline, shared, purpose)
-            return None if hold is None else self._register(hold, owner)
+            return None if hold is None else self._register(hold, owner, block)
         except BaseException:  # such as Ctrl-C: the caller will never get this hold
             if hold is not None:
                 hold.release()
             raise
 
     def _acquire(self, deadline: Deadline, shared: bool, purpose: str) -> Hold | None:
-        """Ask the service, and again during an outage for as long as its `max_outage` and the deadline allow."""
+        """Ask the service, and again during an outage for its `max_outage`, or for a timeout of the caller's own."""
         service = self.service
         if not service.max_outage:
             return service._acquire(self, deadline, shared, purpose)
@@ -368,18 +427,20 @@ class Lock:
                 now = service.clock.now()
                 if gives_up_at < now - service.max_outage:  # the first failure, or the first for long
                     gives_up_at = max(began, now - service.ttl) + service.max_outage
-                if (
-                    not error.retryable
-                    or service.closed
-                    or now >= gives_up_at
-                    or not deadline.sleep(_OUTAGE_PAUSE)
-                ):
+                has_own_timeout = not isinstance(deadline.timeout, DefaultTimeout | None)
+                is_over = service.closed or (now >= gives_up_at and not has_own_timeout)
+                if not error.retryable or is_over or not deadline.sleep(_OUTAGE_PAUSE):
                     raise
 
     async def acquire_async(
         self, timeout: float | None = None, *, shared: bool = False, purpose: str = ""
     ) -> Hold:
         """Acquire the lock without blocking the event loop. Cancelling the call ends the wait and leaks no hold."""
+        return await self._acquire_async(timeout, shared, purpose, None)
+
+    async def _acquire_async(
+        self, timeout: float | None, shared: bool, purpose: str, block: Block | None
+    ) -> Hold:
         owner = current_owner()
         self._check_request(owner, purpose, False)
         cancelled = self.service.clock.event()
@@ -391,7 +452,8 @@ class Lock:
                 raise self._timeout_error(timeout)
             return hold
 
-        return self._register(await in_thread(work, cancel=cancelled.set, discard=Hold.release), owner)
+        hold = await in_thread(work, cancel=cancelled.set, discard=Hold.release)
+        return self._register(hold, owner, block)
 
     def hold(
         self, timeout: float | EllipsisType | None = ..., *, shared: bool = False, purpose: str = ""
@@ -424,6 +486,8 @@ class Lock:
         forks.notice_fork()
         self.service.require_open()
         holds = self._holds
+        if (former := holds.get((self.name, owner))) is not None:
+            former._release_if_orphaned()
         reentered = (self.name, owner) in holds
         if not reentered and blocks and not isinstance(owner, ThreadOwner):
             reentered = any(name == self.name and shares_thread(other) for name, other in list(holds))
@@ -434,7 +498,10 @@ class Lock:
                 " and is not re-entrant; release that hold first, or pass it on"
             )
 
-    def _register(self, hold: Hold, owner: object) -> Hold:
+    def _register(self, hold: Hold, owner: object, block: Block | None) -> Hold:
+        if block is not None:
+            hold._block = block
+            block.hold = hold
         hold._owner = owner
         self._holds[self.name, owner] = hold
         if self.service.closed:  # closed during the wait: `close` did not see this hold
@@ -457,51 +524,21 @@ class Lock:
             holder=holder,
         )
 
-    def __enter__(self) -> Hold:
-        hold = self.acquire(self.timeout)
-        self._blocks[hold] = sys._getframe(1)
-        return hold
-
-    def __exit__(self, *error: object) -> None:
-        self._blocks.end(sys._getframe(1)).release()
-
-    async def __aenter__(self) -> Hold:
-        hold = await self.acquire_async(self.timeout)
-        self._blocks[hold] = sys._getframe(1)
-        return hold
-
-    async def __aexit__(self, *error: object) -> None:
-        await self._blocks.end(sys._getframe(1)).release_async()
-
     def __repr__(self) -> str:
         return f"<Lock {self.name!r} of {self.service!r}>"
 
 
-@dataclass(slots=True, eq=False, repr=False)
-class Holding:
+class Holding(_BlockManager):
     """A context manager that acquires on entry and releases on exit. See `Lock.hold`."""
 
-    _lock: Lock
-    _timeout: float | None
-    _shared: bool
-    _purpose: str
-    _blocks: _OpenBlocks = field(default_factory=_OpenBlocks, init=False)
+    __slots__ = ("_arguments",)
 
-    def __enter__(self) -> Hold:
-        hold = self._lock.acquire(self._timeout, shared=self._shared, purpose=self._purpose)
-        self._blocks[hold] = sys._getframe(1)
-        return hold
+    def __init__(self, lock: Lock, timeout: float | None, shared: bool, purpose: str) -> None:
+        super().__init__()
+        self._arguments = lock, timeout, shared, purpose
 
-    def __exit__(self, *error: object) -> None:
-        self._blocks.end(sys._getframe(1)).release()
-
-    async def __aenter__(self) -> Hold:
-        hold = await self._lock.acquire_async(self._timeout, shared=self._shared, purpose=self._purpose)
-        self._blocks[hold] = sys._getframe(1)
-        return hold
-
-    async def __aexit__(self, *error: object) -> None:
-        await self._blocks.end(sys._getframe(1)).release_async()
+    def _request(self) -> tuple[Lock, float | None, bool, str]:
+        return self._arguments
 
 
 class LockService(Closable):

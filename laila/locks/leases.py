@@ -25,11 +25,12 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any, ClassVar, Protocol
 
-from laila.errors import LockUnavailable
+from laila.errors import LailaError, LockUnavailable
 from laila.locks.base import Deadline, Hold, Lock, LockCapabilities
 from laila.locks.lock_server import ActiveRequests, ServerSettings
 from laila.system.runtime.clock import Clock
 from laila.system.runtime.interrupts import clean_up
+from laila.system.runtime.reentry import is_in_request
 
 LEASED = LockCapabilities(leased=True, survives_holder_pause=False)
 VALID_FRACTION = 0.9
@@ -191,6 +192,13 @@ class LeasedHold(Hold):
         yield
         self.in_doubt = earlier or client.unanswered != unanswered
 
+    def release_soon(self) -> None:
+        """Release the lock without waiting for the server."""
+        self._abandon()
+
+    def release_if_orphaned(self) -> None:
+        self._release_if_orphaned()
+
     def _check_loss(self) -> str:
         if not self.lease.loss:
             timeout = min(self.service.settings.timeout, self.lease.ttl / 10, 1.0)
@@ -202,7 +210,14 @@ class LeasedHold(Hold):
         return self.lease.remaining
 
     def _unlock(self) -> None:
-        clean_up(partial(self.service.leases.withdraw, self))
+        if is_in_request():  # a signal handler or a finalizer cannot wait for the answer
+            self._unlock_later()
+        else:
+            clean_up(partial(self.service.leases.withdraw, self))
+
+    def _unlock_later(self) -> None:
+        self._released.acquire(False)
+        self.service.leases.release_later(self, 0.0)
 
 
 class LeaseBackend(Protocol):
@@ -236,7 +251,6 @@ class LeasedRequests:
         self._service = service
         self._clock = service.clock
         self._active = ActiveRequests[LeasedHold](service.clock)
-        self._mutex = threading.Lock()
         self._pending: dict[Callable[[float], None], float] = {}
         """Removals to retry, each with the time at which to give up. Each takes a timeout."""
         self._renewer = LeaseRenewer(
@@ -257,13 +271,13 @@ class LeasedRequests:
                 request.held = True
                 self._renew_in_time(request.lease)
                 return request
-        except BaseException:
-            self.release_later(request)
+            if request.queued or request.in_doubt:
+                self.withdraw(request)
+            else:
+                self._active.discard(request)
+        except BaseException as error:
+            self.release_later(request, RELEASE_RETRY_DELAY if isinstance(error, LailaError) else 0.0)
             raise
-        if request.queued or request.in_doubt:
-            self.withdraw(request)
-        else:
-            self._active.discard(request)
         self._service.require_open()
         return None
 
@@ -282,20 +296,21 @@ class LeasedRequests:
         except LockUnavailable:
             self.release_later(request)
         except BaseException:  # such as Ctrl-C; an active request would be renewed forever
-            self.release_later(request)
+            self.release_later(request, 0.0)
             raise
         self._active.discard(request)
 
-    def release_later(self, request: LeasedHold) -> None:
+    def release_later(self, request: LeasedHold, delay: float = RELEASE_RETRY_DELAY) -> None:
         """End a request that the server may still have, and leave its removal to the renewer thread."""
-        self.remove_later(request.remove, request.lifetime)
+        self.remove_later(request.remove, request.lifetime, delay)
         self._active.discard(request)
 
-    def remove_later(self, remove: Callable[[float], None], lifetime: float) -> None:
-        """Retry `remove` until it succeeds, or until the server has done it itself after `lifetime` seconds."""
-        with self._mutex:
-            self._pending[remove] = self._clock.boot() + lifetime + self._service.settings.timeout
-        self._renewer.wake(RELEASE_RETRY_DELAY)
+    def remove_later(
+        self, remove: Callable[[float], None], lifetime: float, delay: float = RELEASE_RETRY_DELAY
+    ) -> None:
+        """Retry `remove` after `delay`, until it succeeds or the server has done it after `lifetime` seconds."""
+        self._pending[remove] = self._clock.boot() + lifetime + self._service.settings.timeout
+        self._renewer.wake(delay)
 
     def rest(self) -> None:
         """End the thread now if no request needs it, rather than at the next renewal."""
@@ -324,6 +339,8 @@ class LeasedRequests:
         service = self._service
         timeout = min(service.settings.timeout, service.ttl / RENEWALS_PER_LEASE)
         began = self._clock.boot()
+        for request in self._active.snapshot():
+            request.release_if_orphaned()
         try:
             service.renew(self._active.snapshot(), timeout)
             self._flush_pending(timeout)
@@ -333,10 +350,7 @@ class LeasedRequests:
         return max(0.0, began + service.ttl / RENEWALS_PER_LEASE - self._clock.boot())
 
     def _flush_pending(self, timeout: float) -> None:
-        with self._mutex:
-            pending = dict(self._pending)
-        for remove, until in pending.items():
+        for remove, until in self._pending.copy().items():
             if self._clock.boot() < until:
                 remove(timeout)
-            with self._mutex:
-                self._pending.pop(remove, None)
+            self._pending.pop(remove, None)

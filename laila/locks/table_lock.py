@@ -22,7 +22,6 @@ import contextlib
 import math
 import os
 from collections.abc import Sequence
-from functools import partial
 from queue import Empty, SimpleQueue
 from typing import ClassVar, Literal, cast
 
@@ -58,8 +57,11 @@ from laila.pools.backend import is_transient
 from laila.pools.base import Pool
 from laila.pools.schemes import server_kind
 from laila.system.files.reserve import is_full
+from laila.system.runtime import deadlines
 from laila.system.runtime.backoff import doubling
 from laila.system.runtime.clock import SYSTEM, Clock
+from laila.system.runtime.interrupts import raise_signal_behind
+from laila.system.runtime.reentry import request_context
 from laila.trust.keyring import Secret, cluster_keyring
 
 MAX_PATIENCE = 1.0
@@ -240,8 +242,10 @@ class TableService(LockService):
         cause: LailaError | None = None
         while True:
             try:
-                return self._attempt(calls, deadline, waiter)
+                left = deadline - self.clock.boot()
+                return deadlines.Deadline(left, 0.0).run(self._attempt, calls, deadline, waiter)
             except LailaError as error:
+                raise_signal_behind(error)
                 # An attempt that the deadline has cut short says less than the one before it.
                 if cause is None or self.clock.boot() < deadline or not is_transient(error):
                     cause = error
@@ -259,7 +263,13 @@ class TableService(LockService):
 
     def ask_persistently(self, calls: Sequence[LockCall], waiter: TableHold | None = None) -> Answers:
         """Return the answers to calls, with the timeouts, retries and errors of the table's other calls."""
-        return self.table.persist(partial(self._attempt, calls, math.inf, waiter))
+
+        def attempt() -> Answers:
+            return self._attempt(
+                calls, self.clock.boot() + calls[0].wait + deadlines.within(math.inf), waiter
+            )
+
+        return self.table.persist(attempt)
 
     def _lock_error(self, error: LailaError) -> LailaError:
         if is_transient(error) or is_full(error):
@@ -273,12 +283,15 @@ class TableService(LockService):
         """
         outcomes: SimpleQueue[LockAnswers | Exception] = self.clock.queue()
         began = self.clock.boot()
-        submissions: list[Submission] = [self.table.submit_lock_calls(calls, outcomes.put)]
+        submissions: list[Submission] = []
         patience = min(self.ttl / 10, MAX_PATIENCE)
         overdue_at = began + calls[0].wait + patience
         failures = 0
-        is_answered = False
+        was_in_doubt = waiter is not None and waiter.in_doubt
         try:
+            if waiter is not None:
+                waiter.in_doubt = True
+            submissions.append(self.table.submit_lock_calls(calls, outcomes.put))
             while (now := self.clock.boot()) < deadline:
                 try:
                     outcome = outcomes.get(
@@ -289,25 +302,24 @@ class TableService(LockService):
                         raise _GivenUpError from None
                     if self.clock.boot() >= overdue_at:
                         overdue_at = self.clock.boot() + patience * len(submissions)
-                        if submissions[-1].reroute():
+                        if request_context().run(submissions[-1].reroute):
                             with contextlib.suppress(LailaError):  # the earlier ones may yet be answered
                                 submissions.append(
                                     self.table.submit_lock_calls(_without_waiting(calls), outcomes.put)
                                 )
                     continue
                 if isinstance(outcome, LockAnswers):
-                    is_answered = True
+                    if waiter is not None and len(submissions) == 1:
+                        waiter.in_doubt = was_in_doubt
                     return outcome.requests
                 failures += 1
                 if failures == len(submissions):
                     raise outcome
-            submissions[-1].reroute()
+            request_context().run(submissions[-1].reroute)
             raise DeadlineExceeded(f"there was no answer within {deadline - began:.3g} s")
         finally:
-            if waiter is not None and (len(submissions) > 1 or not is_answered):
-                waiter.in_doubt = True
             for submission in submissions:
-                submission.cancel()
+                request_context().run(submission.cancel)
 
 
 class StoreTableService(TableService):
@@ -315,9 +327,12 @@ class StoreTableService(TableService):
 
     ask_for_caller = TableService.ask_persistently
 
-    def hold(self, name: str, timeout: float | None, purpose: str, *, shared: bool = False) -> TableHold:
-        """Acquire the lock of an artifact. Raises like `Lock.acquire`, and the errors of the table."""
-        return cast("TableHold", self.lock(name).acquire(timeout, shared=shared, purpose=purpose))
+    def hold(
+        self, name: str, timeout: float | None, purpose: str, *, shared: bool = False
+    ) -> contextlib.AbstractContextManager[TableHold]:
+        """Hold the lock of an artifact in a `with` block. That raises like `Lock.acquire`, and the table's errors."""
+        holding = self.lock(name).hold(timeout, shared=shared, purpose=purpose)
+        return cast("contextlib.AbstractContextManager[TableHold]", holding)
 
     def require_open(self) -> None:
         if self.closed:

@@ -39,15 +39,19 @@ class Engine(Protocol):
     def history(self, name: str) -> tuple[Version, ...]: ...
 
 
-def for_coroutines(method: Callable[P, T]) -> Callable[P, Coroutine[Any, Any, T]]:
+def for_coroutines(method: Callable[P, T], *, writes: bool = False) -> Callable[P, Coroutine[Any, Any, T]]:
     """Return an async version of a method. It runs in its own thread and never blocks the event loop.
 
-    Cancellation ends only the wait. A save that has started continues, so the caller does not learn its outcome.
+    Cancellation ends a read. A write that has started continues, so the caller does not learn its outcome.
     """
 
     @wraps(method)
     async def call(*values: P.args, **named: P.kwargs) -> T:
-        return await in_thread(partial(method, *values, **named))
+        work = partial(method, *values, **named)
+        if writes:
+            return await in_thread(work)
+        activity = Activity()
+        return await in_thread(partial(activity.run, work), cancel=activity.abandon)
 
     return call
 
@@ -223,9 +227,9 @@ class Store(Closable):
         while (artifact := await in_thread(following, cancel=activity.abandon)) is not None:
             yield artifact
 
-    save_async = for_coroutines(save)
+    save_async = for_coroutines(save, writes=True)
     load_async = for_coroutines(load)
-    remove_async = for_coroutines(remove)
+    remove_async = for_coroutines(remove, writes=True)
     exists_async = for_coroutines(exists)
     names_async = for_coroutines(names)
     version_async = for_coroutines(version)

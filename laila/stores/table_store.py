@@ -47,7 +47,7 @@ from laila.errors import (
 from laila.locks.base import Holder
 from laila.locks.lock_server import ServerSettings
 from laila.locks.table_lock import StoreTableService, TableHold
-from laila.pools.backend import may_have_run
+from laila.pools.backend import is_transient, may_have_run
 from laila.replication import timeouts
 from laila.stores import lineage, rows
 from laila.stores.keys import StoreKeys
@@ -142,9 +142,14 @@ class TableStore:
     @contextlib.contextmanager
     def lock(self, name: str, purpose: str) -> Iterator[TableHold]:
         with self._edit_locks.hold(name, self._timeout, purpose) as hold:
-            if hold.took_over:
-                self._fence_off_previous_holder(name)
-            yield hold
+            try:
+                if hold.took_over:
+                    self._fence_off_previous_holder(name)
+                yield hold
+            except LailaError as error:
+                if is_transient(error):  # the call has had its time, and a release would wait once more
+                    hold.release_soon()
+                raise
 
     def _fence_off_previous_holder(self, name: str) -> None:
         """Write the row again as it is. A paused holder may be about to save, and its condition then fails."""
@@ -177,30 +182,35 @@ class TableStore:
         before = storing.detached(artifact)
         keys = key_of(name), f"{SAVE_LOCKS}/{name}", f"{rows.REMOVALS}/{name}"
         loaded = lineage.origin_digest(artifact, self.table.info().id, name)
-        with contextlib.ExitStack() as stack:
-            has_precedence = False
-            while True:
-                row, save_lock, removal = self.table.get(keys, values=False)
-                if save_lock is not None and save_lock.summary == WANTED_EXCLUSIVELY and not has_precedence:
-                    self._save_locks.hold(name, self._timeout, "saving", shared=True).release()
-                    row, _, removal = self.table.get(keys, values=False)
-                if hold is not None:
-                    hold.confirm()  # after the read, so that any write of a successor fails this one
-                if exclusive and row is not None:
-                    raise AlreadyPublished(
-                        f"the artifact {name!r} already exists in {self.table.location}; load or edit that one"
-                    )
-                current = None if row is None else VersionSummary.parse(name, row.summary)
-                base = self._base(name, current, removal)
-                if current and current.root != before.root and self._took_effect(name, artifact):
-                    break
-                version = self._successor(name, storing.detached(before), current, base, loaded)
-                if version is None or self._commit(name, version, row, artifact, before):
-                    break
-                # Another save came first. An artifact without a lineage is never stale, so it tries again.
-                if before.version is None and not has_precedence:
-                    stack.enter_context(self._save_locks.hold(name, self._timeout, "saving"))
-                    has_precedence = True
+
+        def attempt(*, has_precedence: bool) -> bool:
+            """Return False if another save came first."""
+            row, save_lock, removal = self.table.get(keys, values=False)
+            if save_lock is not None and save_lock.summary == WANTED_EXCLUSIVELY and not has_precedence:
+                with self._save_locks.hold(name, self._timeout, "saving", shared=True):
+                    pass
+                row, _, removal = self.table.get(keys, values=False)
+            if hold is not None:
+                hold.confirm()  # after the read, so that any write of a successor fails this one
+            if exclusive and row is not None:
+                raise AlreadyPublished(
+                    f"the artifact {name!r} already exists in {self.table.location}; load or edit that one"
+                )
+            current = None if row is None else VersionSummary.parse(name, row.summary)
+            base = self._base(name, current, removal)
+            if current and current.root != before.root and self._took_effect(name, artifact):
+                return True
+            version = self._successor(name, storing.detached(before), current, base, loaded)
+            return version is None or self._commit(name, version, row, artifact, before)
+
+        while not attempt(has_precedence=False):
+            if (
+                before.version is None
+            ):  # an artifact without a lineage is never stale, so it could lose for ever
+                with self._save_locks.hold(name, self._timeout, "saving"):
+                    while not attempt(has_precedence=True):
+                        pass
+                break
         _unanswered.pop(artifact, None)
         lineage.note_origin(artifact, self.table.info().id, name)
         if self._guard is not None:

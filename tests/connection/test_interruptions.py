@@ -1,10 +1,13 @@
 """An exception at any line of a call reaches the program, and leaves the connection usable."""
 
+import itertools
 import linecache
 import random
 import signal
 import sys
 import threading
+import uuid
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
@@ -78,29 +81,95 @@ def at_line(line, call, sent):
     traced(call, on_line)
 
 
+@contextmanager
+def noted(line):
+    try:
+        yield
+    except BaseException as error:
+        error.add_note(f"after a signal at {line}")
+        raise
+
+
 def sample(lines):
-    return random.Random(108).sample(lines, min(len(lines), amount(120, len(lines))))  # noqa: S311
+    return random.Random(108).sample(lines, min(len(lines), amount(60, len(lines))))  # noqa: S311
 
 
-@pytest.mark.parametrize("kind", [TimeLimit, KeyboardInterrupt])
-def test_an_exception_at_any_line_reaches_the_program_and_blocks_no_entry(
-    store, on_signal, kind, monkeypatch
+def entries(connection):
+    def work():
+        before = connection.update("visits", lambda count: count + 1, default=0, timeout=30).data
+        connection.memorize(constant(before, nickname="plain")).wait()
+        assert connection.remember("plain").data == before
+
+    return work
+
+
+def locks(connection):
+    def work():
+        with connection.lock("report", timeout=8, ttl=600) as hold:  # its lease would outlast the test
+            hold.check()
+
+    return work
+
+
+def artifacts(connection):
+    name = uuid.uuid4().hex
+
+    def work():
+        connection.artifacts.create(name, "first")
+        connection.artifacts.add(name, "second")
+        assert len(connection.artifacts.load(name).texts) == 2
+
+    return work
+
+
+def tasks(connection):
+    agent = connection.agent(expiry=600).start_heartbeat()
+    unfinished = [uuid.uuid4().hex]
+
+    def work():
+        task = unfinished[0]
+        if agent.get_result(task) is None:
+            agent.release_task(task)  # the exception may have come between the two calls
+            assert agent.claim_task(task)
+            agent.publish_result(task, {"ok": True})
+        assert agent.wait_result(task)["result"] == {"ok": True}
+        unfinished[0] = uuid.uuid4().hex
+
+    return work
+
+
+def worker(connection):
+    agent = connection.agent(expiry=600)
+    unfinished = [uuid.uuid4().hex]
+
+    def work():
+        assert agent.run(lambda _: {"ok": True}, unfinished, retry_delay=0).finished == 1
+        unfinished[0] = uuid.uuid4().hex
+
+    return work
+
+
+# For a worker, any other exception within the call of its function is the failure of a task.
+CASES = [(worker, KeyboardInterrupt)]
+CASES += itertools.product([entries, locks, artifacts, tasks], [TimeLimit, KeyboardInterrupt])
+
+
+@pytest.mark.parametrize(("calls", "kind"), CASES)
+def test_an_exception_at_any_line_reaches_the_program_and_blocks_nothing(
+    store, on_signal, calls, kind, monkeypatch
 ):
     def interrupt(*_):
         raise kind
 
-    def work():
-        connection.update("visits", lambda count: count + 1, default=0)
-        connection.memorize(constant(1, nickname="plain")).wait()
-        connection.remember("plain").wait()
-
     monkeypatch.setattr("laila.entries.turns.PATIENCE", 0.02)
-    monkeypatch.setattr("laila.system.runtime.interrupts.note_interrupt", lambda: None)
+    monkeypatch.setattr("laila.system.runtime.interrupts._RECENT", 0.0)
     on_signal(interrupt)
     interruptions = 0
     with store.connect() as connection:
+        work = calls(connection)
         work()
-        for line in sample(lines_of(work)):
+        lines = sample(lines_of(work))
+        for line in lines:
             sent = []
             try:
                 at_line(line, work, sent)
@@ -108,47 +177,48 @@ def test_an_exception_at_any_line_reaches_the_program_and_blocks_no_entry(
                 interruptions += 1
             else:
                 assert not sent, f"the exception at {line} was swallowed"
-            assert connection.remember("visits").wait(30), line
-            before = connection.update("visits", lambda count: count + 1, timeout=30).data
-            assert connection.remember("visits").wait(30).data >= before, line
-            work()
-    assert interruptions > 60
+            with noted(line):
+                work()
+    assert interruptions > len(lines) / 2
 
 
-def test_a_signal_handler_can_use_the_connection_or_is_told_why_not(store, on_signal):
+@pytest.mark.parametrize("calls", [entries, locks, artifacts, tasks])
+def test_a_signal_handler_can_use_the_connection_or_is_told_why_not(store, on_signal, calls):
     outcomes = []
 
     def use(*_):
-        write = connection.memorize(constant(len(outcomes), nickname="from the handler"))
-        try:
-            write.wait(30)
-            outcomes.append("stored")
-        except RuntimeError as error:
-            outcomes.append(str(error))
-
-    def work():
-        connection.update("signalled", lambda count: count + 1, default=0)
+        for call in (
+            lambda: connection.memorize(constant(1, nickname="from the handler")).wait(30),
+            lambda: connection.lock("of the handler").acquire(30).release(),
+            lambda: connection.artifacts.exists("plan"),
+        ):
+            try:
+                call()
+                outcomes.append("done")
+            except RuntimeError as error:
+                outcomes.append(str(error))
 
     on_signal(use)
     with store.connect() as connection:
+        work = calls(connection)
         work()
         for line in sample(lines_of(work)):
-            at_line(line, work, [])
-        assert connection.remember("from the handler").data == len(outcomes) - 1
-    assert "stored" in outcomes
-    assert all(outcome == "stored" or "a signal handler cannot wait" in outcome for outcome in outcomes)
+            with noted(line):
+                at_line(line, work, [])
+    assert "done" in outcomes
+    assert [one for one in outcomes if one != "done" and "a signal handler cannot wait" not in one] == []
 
 
-def test_a_signal_handler_can_close_the_connection(store, on_signal):
-    def work():
-        connection.update("closed", lambda count: count + 1, default=0)
-
+@pytest.mark.parametrize("calls", [entries, locks, artifacts, tasks])
+def test_a_signal_handler_can_close_the_connection(store, on_signal, calls):
     on_signal(lambda *_: connection.close())
     with store.connect() as connection:
+        work = calls(connection)
         work()
-        lines = sample(lines_of(work))[: amount(12, 200)]
+        lines = sample(lines_of(work))[: amount(6, 100)]
     for line in lines:
-        with store.connect() as connection:
+        with store.connect() as connection, noted(line):
+            work = calls(connection)
             work()
             sent = []
             try:

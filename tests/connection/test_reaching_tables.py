@@ -49,8 +49,6 @@ def test_calls_go_on_while_any_node_is_left(tmp_path: Path) -> None:
 
 
 def test_calls_are_repeated_until_an_outage_has_lasted_too_long(monkeypatch: pytest.MonkeyPatch) -> None:
-    """From then on each call is tried once, until one succeeds."""
-
     def fail(*arguments: object) -> None:
         raise Unreachable("the server is down")
 
@@ -65,7 +63,6 @@ def test_calls_are_repeated_until_an_outage_has_lasted_too_long(monkeypatch: pyt
                 assert not first.done()
                 clock.advance(2)
                 assert isinstance(first.exception(0), Unreachable)
-                assert isinstance(clock.submit(names).exception(0), Unreachable)
             assert names() == []
 
 

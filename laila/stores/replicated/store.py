@@ -138,7 +138,7 @@ class ReplicatedStore(Store):
             for address, answer in answers.items()
         }
 
-    verify_replicas_async = for_coroutines(verify_replicas)
+    verify_replicas_async = for_coroutines(verify_replicas, writes=True)
 
     def close(self) -> None:
         """Release all resources. Idempotent. Loaded artifacts remain usable."""

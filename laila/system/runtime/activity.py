@@ -31,7 +31,7 @@ class Activity:
     True
     """
 
-    __slots__ = ("abandoned", "on_abandon", "part_of", "progressed_at", "waits_for")
+    __slots__ = ("abandoned", "on_abandon", "part_of", "progressed_at", "waits_for", "wake")
 
     def __init__(self, waits_for: Activity | None = None) -> None:
         self.waits_for = waits_for
@@ -43,6 +43,8 @@ class Activity:
         """The monotonic time of the last progress."""
         self.on_abandon: Callable[[], object] | None = None
         """Ends work that has no thread, and so reaches no checkpoint."""
+        self.wake: Callable[[], object] | None = None
+        """Ends the last sleep of its thread."""
 
     def advance(self, now: float) -> None:
         self.progressed_at = max(self.progressed_at, now)
@@ -59,6 +61,8 @@ class Activity:
         self.abandoned = True
         if self.on_abandon is not None:
             self.on_abandon()
+        if self.wake is not None:
+            self.wake()
 
     def run(self, work: Callable[..., T], *arguments: object) -> T:
         """Call `work` in this thread, as a part of this activity. Raises Abandoned, and the errors of `work`."""
@@ -98,6 +102,13 @@ def contribute_to(whole: Activity) -> None:
     whole.advance(time.monotonic())
     if (activity := _current.get()) is not None:
         activity.part_of = whole
+
+
+def wake_if_abandoned(wake: Callable[[], object]) -> None:
+    """Have the sleep that follows ended when the caller has gone, and raise Abandoned if it has."""
+    if (activity := _current.get()) is not None:
+        activity.wake = wake
+        stop_if_abandoned()
 
 
 def stop_if_abandoned() -> None:

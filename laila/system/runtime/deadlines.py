@@ -12,6 +12,8 @@ from collections.abc import Callable
 from contextvars import ContextVar, copy_context
 from typing import TypeVar
 
+from laila.system.runtime.reentry import request_context
+
 T = TypeVar("T")
 
 GRACE = 2.0
@@ -24,16 +26,22 @@ current = _current.get
 """Returns the deadline of the call that this thread is running, or None."""
 
 
+class DefaultTimeout(float):
+    """The default of a parameter. Unlike a timeout that the caller has given, it does not outlast an outage."""
+
+
 class Deadline:
     """When a call is given up: `seconds` from now, but not within `patience` seconds of its last progress."""
 
-    __slots__ = ("_first_end", "patience", "progressed_at", "seconds")
+    __slots__ = ("_first_end", "began", "now", "patience", "progressed_at", "seconds")
 
-    def __init__(self, seconds: float, patience: float) -> None:
+    def __init__(self, seconds: float, patience: float, now: Callable[[], float] = time.monotonic) -> None:
         self.seconds = seconds
         self.patience = patience
         self.progressed_at = -math.inf
-        self._first_end = time.monotonic() + seconds
+        self.now = now
+        self.began = now()
+        self._first_end = self.began + seconds
 
     @property
     def ends(self) -> float:
@@ -42,7 +50,13 @@ class Deadline:
 
     @property
     def has_passed(self) -> bool:
-        return time.monotonic() >= self.ends
+        return self.now() >= self.ends
+
+    @property
+    def allowance(self) -> float:
+        """The seconds for which a request that begins now may wait for its answer."""
+        now = self.now()
+        return self.of_request(now) - now
 
     def advance(self, at: float) -> None:
         """Note progress at this monotonic time."""
@@ -62,13 +76,19 @@ class Deadline:
         context.run(_current.set, self)
         return context.run(work, *arguments)
 
+    def run_request(self, work: Callable[..., T], *arguments: object) -> T:
+        """Like `run`, for work that a signal handler must not enter again (reentry.py)."""
+        context = request_context()
+        context.run(_current.set, self)
+        return context.run(work, *arguments)
+
 
 def of_wait(seconds: float) -> Deadline:
     """Return the deadline of a wait that outlasts any outage within these seconds, and ends soon after them."""
     return Deadline(seconds + GRACE, GRACE)
 
 
-def note_answer() -> None:
-    """Note that the store has answered a request of the current call."""
-    if (deadline := _current.get()) is not None:
-        deadline.advance(time.monotonic())
+def within(seconds: float) -> float:
+    """Return these seconds, or fewer if the current call has less time."""
+    deadline = _current.get()
+    return seconds if deadline is None else min(seconds, deadline.allowance)

@@ -1,0 +1,76 @@
+"""Ties a hold to its `with` block, so that no exception can keep the lock held after the block.
+
+Python may raise the exception of a signal handler at the first instruction of `__exit__`, where no `try` helps. But it
+looks `__exit__` up before it calls `__enter__`, and keeps the result for exactly as long as the block runs:
+
+    with lock:      `BlockExit.__get__` returns a new object, and the `Block` refers to it weakly
+                    `__enter__` takes that block, and notes its hold there
+        ...
+                    Ctrl-C ends `__exit__` before it has done anything, and Python drops the object
+    with lock:      the block of the old hold has ended, so that is released first
+
+The renewer of a lease looks for such holds too. A wrapper such as `ExitStack` calls the methods of the class, and so
+has no block.
+"""
+
+from __future__ import annotations
+
+import threading
+import weakref
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Generic, TypeVar
+
+T = TypeVar("T")
+
+
+class Block:
+    """One run of a `with` statement."""
+
+    __slots__ = ("exit", "hold")
+    exit: weakref.ref[partial[Any]]
+
+    def __init__(self) -> None:
+        self.hold: Any = None
+        """Its `Hold`, until it ends."""
+
+    @property
+    def has_ended(self) -> bool:
+        return self.exit() is None
+
+
+class _Latest(threading.local):
+    block: Block | None = None
+
+
+_latest = _Latest()
+
+
+class BlockExit(Generic[T]):
+    """Makes a method `(self, block)` the `__exit__` or `__aexit__` of its class. `block` is None without a `with`."""
+
+    def __init__(self, method: Callable[[Any, Block | None], T]) -> None:
+        self._method = method
+
+    def __get__(self, manager: object, _: type | None = None) -> Callable[..., T]:
+        if manager is None:
+            return self._end_in_wrapper
+        block = Block()
+        end = partial(self._end, manager, block)
+        block.exit = weakref.ref(end)
+        _latest.block = block
+        return end
+
+    def _end(self, manager: object, block: Block, *_: object) -> T:
+        return self._method(manager, block if block.hold is not None else None)
+
+    def _end_in_wrapper(self, manager: object, *_: object) -> T:
+        return self._method(manager, None)
+
+
+def entered_block(manager: object) -> Block | None:
+    """Return the block that is entering a context manager, once. None if no `with` statement does that."""
+    block, _latest.block = _latest.block, None
+    if block is None or (end := block.exit()) is None or end.args[0] is not manager:
+        return None
+    return block
