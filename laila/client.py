@@ -27,6 +27,7 @@ from laila.connection.opening import TableSource, is_store_address, open_pool
 from laila.connection.retries import MAX_OUTAGE
 from laila.connection.retrying_table import RetryingTable
 from laila.connection.routes import NodesRoute, Route, ServerRoute
+from laila.connection.uwsgi import rest_before_fork
 from laila.coordination.application_table import table_of
 from laila.entries.call_future import CallFuture
 from laila.entries.memory_api import MemoryApi
@@ -39,7 +40,7 @@ from laila.replication.addresses import DEFAULT_POOL, NodesAddress, is_node
 from laila.servers.server_address import split, without_password
 from laila.system.closable import Closable
 from laila.system.display.prompt import Facts
-from laila.system.runtime import deadlines
+from laila.system.runtime import deadlines, reentry
 from laila.system.runtime.exits import at_exit_once
 from laila.system.runtime.forks import PerProcess, connected, notice_fork, unlocked_in_child
 from laila.trust.identity import client_identity
@@ -239,7 +240,8 @@ class Connection(MemoryApi, TableSource, Closable):
         and the program waits for that at its exit.
         """
         dispatcher = self._dispatcher.opened
-        if deadlines.current() is not None or (dispatcher is not None and dispatcher.must_not_wait()):
+        is_in_call = deadlines.current() is not None or reentry.is_within("laila.locks")
+        if is_in_call or (dispatcher is not None and dispatcher.must_not_wait()):
             threading.Thread(target=self.close, name="laila-close", daemon=False).start()
             return
         with self._mutex:
@@ -284,6 +286,7 @@ class Connection(MemoryApi, TableSource, Closable):
             self._last_route = route
         dispatcher = Dispatcher(route, self.timeout)
         connected.add(dispatcher)
+        rest_before_fork(_rest_all)
         at_exit_once(_finish_at_exit)
         return dispatcher
 
@@ -297,6 +300,7 @@ class Connection(MemoryApi, TableSource, Closable):
         from laila.locks.table_lock import TableService, connect_table
 
         if self._nodes_address is None:
+            rest_before_fork(_rest_all)
             # A renewal needs a shorter timeout than the pool's, so locks have their own connection.
             return connect_table(self._given_address, ttl=ttl, beside=self._pool)
         settings = ServerSettings.parse(self.address, {"ttl": ttl})[0]
@@ -308,6 +312,7 @@ class Connection(MemoryApi, TableSource, Closable):
 
     def _table(self, *, create: bool) -> RetryingTable:
         self._require_open()
+        rest_before_fork(_rest_all)
         if self._nodes_address is None:
             assert self._pool is not None
             table = self._pool.table
@@ -344,8 +349,21 @@ class Connection(MemoryApi, TableSource, Closable):
         raise UnknownPeer("a connection chooses its nodes itself; leave out policy=, or use laila.add_peer")
 
 
+def _rest_all() -> None:
+    """End the idle threads and the links of all connections. Their next call starts them again."""
+    from laila.locks.table_lock import TableService
+
+    for owner in list(connected):  # those of stores and agents too
+        if isinstance(owner, TableService):
+            owner.leases.rest()
+    for connection in list(_connections.values()):
+        connection._dispatcher.rest()
+
+
 def _finish_at_exit() -> None:
     for connection in list(_connections.values()):
+        if not connection._closed and connection._locks is not None:
+            connection._locks.release_at_exit()
         if not connection._closed and (dispatcher := connection._dispatcher.opened) is not None:
             dispatcher.drain()
             dispatcher.route.say_goodbye()

@@ -165,6 +165,8 @@ class Hold(ABC):
     def check(self) -> None:
         """Raise LockLost if the lock is no longer held. Call this just before publishing the protected data."""
         if loss := self.loss:
+            if self._lock.service.closed:
+                loss = "its connection or service was closed"
             raise LockLost(
                 f"lock {self.name!r} is no longer held: {loss}; acquire it again and redo the work"
             )

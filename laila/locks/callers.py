@@ -20,11 +20,14 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from contextvars import ContextVar
 from dataclasses import dataclass
-from typing import TypeVar
+from typing import TYPE_CHECKING, TypeVar, cast
 
 from laila.errors import BadValue
 from laila.system.display.formatting import plain
 from laila.system.runtime.clock import SYSTEM, Clock
+
+if TYPE_CHECKING:
+    from asyncio import Task
 
 T = TypeVar("T")
 MAX_PURPOSE = 60
@@ -112,6 +115,13 @@ def current_owner() -> object:
         owner = _MAIN if thread is _MAIN.thread else ThreadOwner(thread)
         _thread_owner.set(owner)
     return owner
+
+
+def has_ended(owner: object) -> bool:
+    """Whether a thread or a task has ended. The main thread has when the exit handlers run."""
+    if isinstance(owner, ThreadOwner):
+        return not owner.thread.is_alive()
+    return cast("Task[object]", owner).done()
 
 
 def shares_thread(owner: object) -> bool:

@@ -36,6 +36,7 @@ from laila.locks.kubernetes_queue import (
     updated_lease,
     version_of,
 )
+from laila.system.runtime.backoff import doubling
 from laila.system.runtime.clock import SYSTEM, Clock
 from laila.system.runtime.jitter import jitter
 
@@ -85,7 +86,7 @@ class LeaseCache:
         """Read the state from the server. Raises LockUnavailable."""
         before = self.serial
         lease = self._gateway.get(timeout, self.name)
-        return self._store(lease, unless=before)
+        return self._store(lease, older_at=before)
 
     def change(
         self, timeout: float, update: Update, *, use_cached: bool = False, create: bool = True
@@ -96,7 +97,7 @@ class LeaseCache:
         succeeded even if this raises.
         """
         until = SYSTEM.boot() + timeout  # it limits real requests
-        backoff = INITIAL_BACKOFF
+        pauses = doubling(INITIAL_BACKOFF, INITIAL_BACKOFF * 16)
         current = False
         with contextlib.ExitStack() as stack:
             # Threads take turns, to avoid lost races between them. Correctness does not depend on it.
@@ -125,8 +126,7 @@ class LeaseCache:
                 elif SYSTEM.boot() >= until:
                     raise self._gateway.failed(f"other clients keep changing the Lease {self.name}")
                 else:
-                    SYSTEM.sleep(jitter.uniform(0, backoff))  # jitter, so that competitors take turns
-                    backoff = min(backoff * 2, INITIAL_BACKOFF * 16)
+                    SYSTEM.sleep(jitter.uniform(0, next(pauses)))  # jitter, so that competitors take turns
                 self.refresh(max(until - SYSTEM.boot(), 0.01))
                 current = True
 
@@ -150,8 +150,8 @@ class LeaseCache:
         else:
             self._store(response)
 
-    def _store(self, lease: dict[str, Any] | None, *, unless: int | None = None) -> QueueState:
-        """Store the object as it is now; return its state. An older one is stored only if the serial is `unless`."""
+    def _store(self, lease: dict[str, Any] | None, *, older_at: int | None = None) -> QueueState:
+        """Store the object, and return its state. With `older_at`, an older one is stored only at that serial."""
         try:
             state = QueueState() if lease is None else state_of(lease, self.full_name)
             version = self.version if lease is None else version_of(lease)
@@ -161,7 +161,7 @@ class LeaseCache:
             ) from None
         with self.changed:
             self._updated_at = self._clock.boot()
-            if version < self.version and unless not in (None, self.serial):
+            if version < self.version and older_at not in (None, self.serial):
                 return state
             if not self._known or version != self.version or (lease is None) != (self._lease is None):
                 self.serial += 1
@@ -281,7 +281,7 @@ class LeaseCache:
             for exists, lease in self._gateway.events(response):
                 # Ignore the deletion of an object that has been recreated since.
                 if exists or version_of(lease) > self.version:
-                    self._store(lease if exists else None, unless=-1)
+                    self._store(lease if exists else None, older_at=-1)
         finally:
             with self.changed:
                 self._response = None

@@ -153,6 +153,7 @@ class TableHold(LeasedHold):
             (request,) = self.service.ask_persistently([replace(self.call, action="inspect")])
             loss = self.loss_in(request)
         if loss:
+            self.service.require_open()
             raise LockLost(
                 f"lock {self.name!r} has passed to another process, because this one was paused, cut off or forked; "
                 "load the artifact again and redo the work"

@@ -207,7 +207,7 @@ class Store(Closable):
             name: The name of the artifact in the store.
             timeout: Stop after this many seconds without a new version. By default the iterator never stops.
         """
-        self._check(name)
+        Store._check(self, name)  # a subclass also asks its storage, for which only the iterator may wait
         if timeout is None:
             timeout = math.inf
         if not isinstance(timeout, int | float) or not timeout >= 0:

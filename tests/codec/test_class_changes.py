@@ -418,8 +418,7 @@ def test_what_keeps_the_fields_is_stored_and_a_conversion_is_not(
 
 @pytest.mark.parametrize("release", ["dataclass"], indirect=True)
 def test_an_outdated_program_stores_a_sparse_matrix(release: Release) -> None:
-    from scipy import sparse
-
+    sparse = pytest.importorskip("scipy.sparse")
     entry = laila.constant(release("a", c=0)(a=1, c=7))
     release("a")
     assert entry.data.a == 1

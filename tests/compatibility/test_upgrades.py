@@ -13,10 +13,10 @@ import pytest
 
 from laila import ReplicatedPool
 from laila.errors import LailaError, QuorumLost
-from laila.version import LEVEL, full_version
+from laila.version import LEVEL, VERSION, full_version
 from tests.compatibility import next_release
 from tests.compatibility.next_release import NEXT_VERSION
-from tests.compatibility.upgrade_drill import run_drill
+from tests.compatibility.upgrade_drill import run_drill, under_two_clients
 from tests.node.replicated_nodes import (
     address_of,
     configure,
@@ -150,6 +150,38 @@ class Processes:
 @pytest.mark.long
 def test_no_call_fails_during_an_upgrade_a_rollback_and_its_finish(nodes: Nodes, tmp_path: Path) -> None:
     run_drill(Processes(nodes), tmp_path)
+
+
+@pytest.mark.thorough
+def test_no_call_fails_during_an_upgrade_from_the_previous_release(nodes: Nodes, tmp_path: Path) -> None:
+    previous = tmp_path / "previous"
+    previous.mkdir()
+    extract = (
+        f'source tools/lib/releases.sh; git archive "$(previous_commit {VERSION})" laila | tar -x -C "$0"'
+    )
+    subprocess.run(
+        ["bash", "-eo", "pipefail", "-c", extract, previous], cwd=Path(__file__).parents[2], check=True
+    )
+    old_program = ("env", f"PYTHONPATH={previous}", sys.executable, "-P", "-m", "laila.cli.main")
+    cluster = configure(nodes)
+
+    def start_with(node: Running, program: tuple[str, ...]) -> Running:
+        node.program = program
+        node.fresh = True
+        return node.start()
+
+    def operate() -> None:
+        for program in (LAILA, old_program, LAILA):
+            for node in cluster:
+                assert node.stop() == 0
+                start_with(node, program).ready()
+                assert (node.status()["version"] == full_version()) == (program == LAILA)
+
+    for node in [start_with(node, old_program) for node in cluster]:
+        node.ready()
+    settings = "env", f"LAILA_STORE={address_of(cluster, 'alpha')}", f"LAILA_SECRET_FILE={nodes.secret_file}"
+    older = [*settings, f"PYTHONPATH={previous}", sys.executable, "-P"]
+    under_two_clients(operate, older, [*settings, sys.executable, "-P"], tmp_path)
 
 
 @pytest.mark.long

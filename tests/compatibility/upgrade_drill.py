@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import json
 import shlex
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Protocol
@@ -71,8 +71,15 @@ def run_drill(deployment: Deployment, directory: Path) -> None:
         deployment.finish()
         require(is_next=True, level=LEVEL + 1)
 
-    for name in ("current", "next"):
-        command = [*deployment.python(is_next=name == "next"), "-c", APPLICATION]
+    under_two_clients(operate, deployment.python(is_next=False), deployment.python(is_next=True), directory)
+
+
+def under_two_clients(
+    operate: Callable[[], None], older: Sequence[str], newer: Sequence[str], directory: Path
+) -> None:
+    """Operate a cluster while applications of two releases use it. `older` and `newer` start their Python."""
+    for name, python in (("current", older), ("next", newer)):
+        command = [*python, "-c", APPLICATION]
         (directory / f"{name}.sh").write_text(f"exec {shlex.join(command)}\n")
     topology = topologies.from_toml(_TOPOLOGY.format(directory=directory))
     with Lab.start(

@@ -13,6 +13,7 @@ import laila
 from tests.locks.servers import DurablePostgresServer, started
 from tests.node.conftest import cluster, nodes
 from tests.node.replicated_nodes import configure, start
+from tests.pools.seaweedfs import SeaweedServer
 from tests.support.pauses import pause
 from tests.support.running_nodes import Nodes
 
@@ -44,7 +45,9 @@ class Store:
                     os.kill(pid, signal.SIGCONT)
 
 
-@pytest.fixture(scope="module", params=["replicas", "node", "postgres"])
+@pytest.fixture(
+    scope="module", params=["replicas", "node", "postgres", pytest.param("s3", marks=pytest.mark.thorough)]
+)
 def store(request, tmp_path_factory):
     """Each way on which a connection's calls can go."""
     with closing(Nodes(tmp_path_factory.mktemp("store"))) as group:
@@ -56,6 +59,10 @@ def store(request, tmp_path_factory):
                     group.secret,
                     lambda: [process.pid for process in (main, *main.children())],
                 )
+            return
+        if request.param == "s3":
+            with closing(started(SeaweedServer)) as server:
+                yield Store(f"{server.url}&application=shop", group.secret, lambda: [server.process.pid])
             return
         running = start(configure(group) if request.param == "replicas" else [group.node("n1")])
         pids = [node.process.pid for node in running]

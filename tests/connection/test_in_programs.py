@@ -122,6 +122,42 @@ cluster.memorize(laila.constant(2, nickname="last"))
         assert connection.remember("last").data == 2
 
 
+@pytest.mark.parametrize("taking", ["with lock:", "if lock.acquire():"])
+def test_a_worker_that_ends_on_sigterm_releases_the_locks_of_its_function(store, tmp_path, taking):
+    text = f"""
+import time, laila
+cluster = laila.connect()
+lock = cluster.lock("of the function", ttl=600)
+def work(task):
+    {taking}
+        print("working", flush=True)
+        time.sleep(600)
+cluster.agent().run(work, ["interrupted"])
+"""
+    with start_program(store, text, tmp_path) as program, store.connect() as connection:
+        assert program.stdout.readline() == "working\n"
+        program.terminate()
+        assert (program.communicate(timeout=120), program.returncode) == (("", ""), 143)
+        connection.lock("of the function").acquire(20).release()
+
+
+def test_the_lock_of_a_daemon_thread_stays_held_at_the_exit(store, tmp_path):
+    text = """
+import threading, time, laila
+cluster = laila.connect()
+has_it = threading.Event()
+def work():
+    with cluster.lock("of the daemon", ttl=600):
+        has_it.set()
+        time.sleep(600)
+threading.Thread(target=work, daemon=True).start()
+has_it.wait()
+"""
+    with start_program(store, text, tmp_path) as program, store.connect() as connection:
+        assert (program.communicate(timeout=120), program.returncode) == (("", ""), 0)
+        assert connection.lock("of the daemon").holder().pid == program.pid
+
+
 @pytest.mark.parametrize("store", ["replicas"], indirect=True)
 def test_a_write_wakes_only_the_watcher_of_its_prefix(store, monkeypatch):
     reads = []

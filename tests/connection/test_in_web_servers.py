@@ -31,8 +31,7 @@ SERVERS = {
     "gunicorn-gevent-used": (f"{GUNICORN} -k gevent web:app", "gunicorn", USED_BEFORE_THE_FORK),
     "uvicorn": (f"{sys.executable} -m uvicorn --fd={{}} --lifespan=off web:app", "uvicorn", ""),
     "uwsgi": (UWSGI, "gunicorn", ""),
-    # uWSGI forks without holding the GIL, so a worker hangs if a thread of the master holds it at that moment.
-    "uwsgi-used": (f"{UWSGI} --lazy-apps", "gunicorn", USED_BEFORE_THE_FORK),
+    "uwsgi-used": (UWSGI, "gunicorn", USED_BEFORE_THE_FORK),
 }
 
 
@@ -42,17 +41,24 @@ def group(tmp_path_factory):
         yield nodes, start(configure(nodes))
 
 
+def require_uwsgi():
+    if not (shutil.which("uwsgi") and sys.base_prefix == "/usr"):
+        pytest.skip("Debian's uWSGI needs Debian's Python")
+
+
+def environment(group, application):
+    nodes, cluster = group
+    address = address_of(cluster, f"alpha/{application}")
+    return os.environ | {"LAILA_STORE": address, "LAILA_SECRET_FILE": str(nodes.secret_file)}
+
+
 @pytest.mark.parametrize("server", SERVERS)
 def test_every_visit_is_counted_once(group, server, tmp_path):
     command, section, addition = SERVERS[server]
-    if server.startswith("uwsgi") and not (shutil.which("uwsgi") and sys.base_prefix == "/usr"):
-        pytest.skip("Debian's uWSGI needs Debian's Python")
-    nodes, cluster = group
+    if server.startswith("uwsgi"):
+        require_uwsgi()
+    _, cluster = group
     (tmp_path / "web.py").write_text(PROGRAMS[section] + addition)
-    variables = {
-        "LAILA_STORE": address_of(cluster, f"alpha/{server}"),
-        "LAILA_SECRET_FILE": str(nodes.secret_file),
-    }
 
     def visit(_):
         with closing(HTTPConnection(*address, timeout=120)) as connection:
@@ -66,7 +72,7 @@ def test_every_visit_is_counted_once(group, server, tmp_path):
         process = subprocess.Popen(
             command.format(listener.fileno()).split(),
             cwd=tmp_path,
-            env=os.environ | variables | {"HOME": str(tmp_path)},
+            env=environment(group, server) | {"HOME": str(tmp_path)},
             pass_fds=[listener.fileno()],
             stdin=subprocess.DEVNULL,
             stdout=log,
@@ -88,3 +94,35 @@ def test_every_visit_is_counted_once(group, server, tmp_path):
                 os.killpg(process.pid, signal.SIGKILL)
     assert sorted(counts) == list(range(1, 37))
     assert "laila" not in (tmp_path / "log").read_text().replace(str(tmp_path), "").replace(sys.prefix, "")
+
+
+def test_no_thread_of_a_connection_is_at_work_when_uwsgi_forks(group, tmp_path):
+    """uWSGI forks without holding the GIL, so a worker hangs if a thread of the master holds it at that moment."""
+    require_uwsgi()
+    (tmp_path / "web.py").write_text("""
+import sys, threading, uwsgi, laila
+cluster = laila.connect()
+with cluster.lock("migration"):
+    cluster.update("starts", lambda count: count + 1, default=0)
+cluster.artifacts.create("plan", "first")
+def after_fork():  # Python has not noticed the fork, so it lists the threads of the master
+    threads = [thread.name for thread in threading.enumerate()]
+    with cluster.lock("migration"):
+        print("REPORT", threads, cluster.remember("starts").data, file=sys.stderr, flush=True)
+uwsgi.post_fork_hook = after_fork
+app = print
+""")
+    with subprocess.Popen(
+        UWSGI.replace("fd://{}", "127.0.0.1:0").split(),
+        cwd=tmp_path,
+        env=environment(group, "fork"),
+        stdin=subprocess.DEVNULL,
+        stderr=subprocess.PIPE,
+        text=True,
+        start_new_session=True,
+    ) as process:
+        try:
+            report = next(line for line in process.stderr if "REPORT" in line or "Traceback" in line)
+        finally:
+            os.killpg(process.pid, signal.SIGKILL)
+    assert "REPORT ['MainThread'] 1" in report

@@ -130,7 +130,7 @@ def tasks(connection):
         task = unfinished[0]
         if agent.get_result(task) is None:
             agent.release_task(task)  # the exception may have come between the two calls
-            assert agent.claim_task(task)
+            assert agent.claim_task(task) or "closed" in repr(agent)
             agent.publish_result(task, {"ok": True})
         assert agent.wait_result(task)["result"] == {"ok": True}
         unfinished[0] = uuid.uuid4().hex

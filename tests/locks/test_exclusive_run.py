@@ -287,6 +287,7 @@ class TestPassingThrough:
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="a PID namespace needs root")
+@pytest.mark.disk  # as a first process, laila lock refuses /dev/shm
 class TestAsFirstProcess:
     """The first process of a PID namespace adopts orphans, and gets only the signals that it asks for."""
 

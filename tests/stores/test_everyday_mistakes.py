@@ -15,7 +15,7 @@ import pytest
 from laila import ReplicatedPool, ReplicatedStore, SharedArtifactStore
 from laila.connection.opening import open_table
 from laila.coordination.table import ANY_VERSION
-from laila.errors import AlreadyPublished, BadValue, Denied, RolledBack, StorageError, UntrustedSigner
+from laila.errors import AlreadyPublished, BadValue, Denied, StorageError, UntrustedSigner
 from laila.maif import load_maif
 from laila.pools import MemoryPool, Pool
 from laila.system.files import format_file
@@ -234,7 +234,7 @@ def test_volume_restored_finds_the_stores_of_a_volume(site: Site, store: Store) 
     with site.store_on("new") as new:
         assert command("backup", "restored", "--store", site.volume) == 2
         new.create("plan", "new")
-        with pytest.raises(RolledBack):
+        with pytest.raises(StorageError, match="another store.*laila backup restored"):
             store.load("plan")
         assert command("backup", "restored", "--store", site.volume) == 0
     assert store.load("plan").texts == ["new"]

@@ -39,6 +39,7 @@ from laila.errors import (
 from laila.maif import load_maif
 from laila.pools import Pool
 from laila.pools.pool_table import PoolTable
+from laila.system.runtime.reentry import while_idle
 from laila.trust.identity import Identity
 from tests.coordination.storages import POSTGRES, S3, opened_storage, postgres_server
 from tests.peering.support import SECRET
@@ -89,7 +90,7 @@ def around_next_put(
         if written != key or PoolTable.put is real:
             return real(table, written, *arguments)
         monkeypatch.setattr(PoolTable, "put", real)
-        return action(lambda: real(table, key, *arguments))
+        return while_idle(lambda: action(lambda: real(table, key, *arguments)))  # as another process could
 
     monkeypatch.setattr(PoolTable, "put", put)
 
@@ -316,14 +317,17 @@ def test_a_claim_counts_that_arrives_after_it_seemed_overwritten(
 ) -> None:
     """S3 refuses a repeated write while the first one is still in progress."""
 
-    def arrive_late(put: Callable[[], Any]) -> None:
-        put()
-        raise retrying_table.Overwritten("the row was not there yet")
+    put = retrying_table.RetryingTable.put
+
+    def arrive_late(table: Any, key: str, *arguments: Any) -> str | None:
+        version = put(table, key, *arguments)
+        if key == "tasks/task":
+            raise retrying_table.Overwritten("the row was not there yet")
+        return version
 
     worker = users.agent("worker").start_heartbeat()
-    around_next_put(monkeypatch, "tasks/task", arrive_late)
     with monkeypatch.context() as patch:
-        patch.setattr(retrying_table, "MAX_OUTAGE", 0.0)
+        patch.setattr(retrying_table.RetryingTable, "put", arrive_late)
         assert (worker.claim_task("task"), worker.claim_task("task")) == (True, False)
     around_next_put(monkeypatch, "tasks/task", lambda put: None)
     worker.release_task("task")
@@ -428,7 +432,8 @@ def test_a_slow_survey_hides_no_claim_of_another_thread(
 ) -> None:
     def status_bytes(table: PoolTable, keys: list[str]) -> list[None]:
         for task in tasks:
-            assert (worker.claim_task(task), worker.claim_task(task)) == (True, False)
+            claim = partial(worker.claim_task, task)
+            assert (while_idle(claim), while_idle(claim)) == (True, False)
         return [None] * len(keys)
 
     worker = users.agent("worker").start_heartbeat()

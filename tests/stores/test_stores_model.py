@@ -382,7 +382,8 @@ class Walk(contextlib.ExitStack):
     def go_on_with(self, model: Model, node: Node) -> None:
         """The stores and agents keep running, and give up the work that they had begun."""
         with self.site.machine(self.random.choice([node.machine, self.unique()]), self.secret):
-            assert command("backup", "restored", "--store", self.site.directories[0]) == 0
+            for directory in (self.site.directories[0], self.site.jobs):
+                assert command("backup", "restored", "--store", directory) == 0
         for each in self.nodes.values():
             each.agent.heartbeat()
             for task in self.tasks:

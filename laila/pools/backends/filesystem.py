@@ -88,6 +88,7 @@ from laila.system.files.revalidation import SMB, await_current, read_current, re
 from laila.system.files.staging import DIRECT, Changes, Staging
 from laila.system.files.volume_verdict import VolumeGuard
 from laila.system.memory.buffers import foreseen, same
+from laila.system.runtime.backoff import doubling
 from laila.system.runtime.clock import SYSTEM, Clock
 from laila.system.runtime.forks import unlocked_in_child
 from laila.system.runtime.subscriptions import FEED_TURN, Feed, Notifications
@@ -662,7 +663,7 @@ class FilesystemBackend(Backend, Searchable, Shared, GroupCommitting):
 def _lock_within(try_lock: Callable[[], bool], path: Path, clock: Clock, *, exclusive: bool) -> None:
     """Wait for the lock. On a file system without locks, writers continue without one, and a swap is refused."""
     until = clock.now() + LOCK_TIMEOUT
-    pause = 0.0005
+    pauses = doubling(0.0005, 0.01)
     while True:
         try:
             if try_lock():
@@ -676,8 +677,7 @@ def _lock_within(try_lock: Callable[[], bool], path: Path, clock: Clock, *, excl
                 f"cannot write in {path}: other writers kept it locked for {LOCK_TIMEOUT:g} s (EBUSY)",
                 reason="EBUSY",
             )
-        clock.sleep(pause)
-        pause = min(pause * 2, 0.01)
+        clock.sleep(next(pauses))
 
 
 def _shard(key: bytes) -> str:

@@ -152,6 +152,8 @@ class StoreDirectory:
                 raise self._unmounted_error()
             self._opened = now
         if not self._birth.is_same_store(has_moved=has_moved):
+            with reported_unless_missing(f"use {self.root} as a store"):
+                refuse_links(self.root / METADATA_DIR)  # that would be the more precise cause
             raise StorageError(
                 f"{self.root} is now blank or another store, so this program leaves it alone; put the store back, or "
                 f"restore it and run {self.argument.command('backup restored')}. To start over, open it again",

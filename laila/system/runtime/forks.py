@@ -111,6 +111,15 @@ class PerProcess(Generic[Resource]):
         opened = self._opened
         return opened[1] if opened is not None and opened[0] == os.getpid() else None
 
+    def rest(self) -> None:
+        """Close the resource of this process. The next call opens another one."""
+        with self._lock():
+            resource = self.opened
+            if resource is not None:
+                self._opened = None
+        if resource is not None:
+            resource.close()
+
     def close(self) -> None:
         with self._lock():
             self.closed = True

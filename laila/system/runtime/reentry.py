@@ -6,7 +6,9 @@ in a copy of the context, which the interpreter itself leaves, so no exception c
 
 from __future__ import annotations
 
+import sys
 import threading
+import traceback
 from collections.abc import Callable
 from contextvars import Context, ContextVar, copy_context
 from typing import TypeVar
@@ -30,6 +32,13 @@ def request_context() -> Context:
 
 def is_in_request() -> bool:
     return _requester.get() == threading.get_ident()
+
+
+def is_within(package: str) -> bool:
+    """Whether this thread was called from a package's code, as a handler is that has interrupted it."""
+    return any(
+        frame.f_globals.get("__package__") == package for frame, _ in traceback.walk_stack(sys._getframe())
+    )
 
 
 def while_idle(sleep: Callable[[], T]) -> T:

@@ -1,0 +1,34 @@
+"""How many requests each verb sends to the leader. A round trip costs more than all the code around it."""
+
+import pytest
+
+from laila import constant
+from laila.replication.remote import RemoteTransport
+
+pytestmark = [pytest.mark.real, pytest.mark.parametrize("store", ["replicas"], indirect=True)]
+VERBS = {
+    "memorize": (lambda cluster, _: cluster.memorize(constant(1, nickname="entry")).wait(), ["Write"]),
+    "remember": (lambda cluster, _: cluster.remember("entry").wait(), ["Get"]),
+    "exists": (lambda cluster, _: cluster.exists("entry").wait(), ["Get", "Get"]),
+    "forget": (lambda cluster, key: cluster.forget(key).wait(), ["Get", "Get", "Get", "Write"]),
+    "update by id": (lambda cluster, key: cluster.update(key, abs), ["GetForUpdate", "Write"]),
+    "update": (lambda cluster, _: cluster.update("entry", abs), ["GetForUpdate", "GetForUpdate", "Write"]),
+}
+
+
+@pytest.mark.parametrize("verb", VERBS)
+def test_a_verb_sends_only_the_requests_that_it_needs(store, verb, monkeypatch):
+    call, expected = VERBS[verb]
+    to_leader = RemoteTransport.to_leader
+    sent = []
+
+    def recorded(transport, request, deadline):
+        answer = to_leader(transport, request, deadline)  # an attempt during an election does not count
+        sent.append(type(request).__name__)
+        return answer
+
+    with store.connect() as connection:
+        key = connection.memorize(constant(1, nickname="entry")).wait()
+        monkeypatch.setattr(RemoteTransport, "to_leader", recorded)
+        call(connection, key)
+        assert sent == expected
