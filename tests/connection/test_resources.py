@@ -3,7 +3,6 @@
 import asyncio
 import gc
 import itertools
-import os
 import sys
 import threading
 
@@ -23,7 +22,7 @@ def new_name():
 
 def entry(connection):
     name = new_name()
-    connection.memorize(constant({"n": 1}, nickname=name, ttl=600)).wait()
+    connection.memorize(constant({"n": 1}, nickname=name, ttl=30)).wait()
     connection.remember(name).wait()
     connection.forget(name).wait()
 
@@ -85,7 +84,7 @@ def held():
     "recipe", [entry, counter, compare_and_set, watch, cancelled_wait, lock, artifact, task]
 )
 def test_a_recipe_leaves_nothing_behind(store, recipe):
-    runs = int(os.environ.get("LAILA_TEST_RUNS", amount(60, 100_000)))
+    runs = amount(60, 100_000)
     with store.connect() as connection:
         for _ in range(runs // 2):  # caches fill up, and threads start
             recipe(connection)
@@ -93,6 +92,6 @@ def test_a_recipe_leaves_nothing_behind(store, recipe):
         for _ in range(runs // 2):
             recipe(connection)
         blocks, descriptors, threads = (now - then for now, then in zip(held(), before, strict=True))
-    print("GROWTH", recipe.__name__, blocks / (runs // 2), descriptors, threads)
+    assert blocks < 5000 + runs / 4  # a leak takes at least one block in each run
     assert descriptors < 10
     assert threads < 10
