@@ -79,6 +79,7 @@ class Call:
         "node",
         "pauses",
         "replaced",
+        "retries_end",
         "stage",
         "thread",
         "writes",
@@ -101,6 +102,8 @@ class Call:
         self.is_cancelled = False
         self.must_run_alone = False
         self.pauses: Iterator[float] | None = None
+        self.retries_end = 0.0
+        """The deadline at its first failure. Attempts that always fail after some progress do not move this."""
         self.before: set[Call] = set()
         self.followers: list[Call] = []
         self.node: Node | None = None

@@ -573,12 +573,13 @@ class Dispatcher:
         call.error = error
         now = time.monotonic()
         call.deadline.advance(call.progressed_at)
-        is_over = self._has_ended or call.is_cancelled or now + _TICK >= call.deadline.ends
+        if call.pauses is None:
+            call.pauses = retry_pauses()
+            call.retries_end = call.deadline.ends
+        is_over = self._has_ended or call.is_cancelled or now + _TICK >= call.retries_end
         if is_over or not may_repeat(error, writes=call.writes):
             self._give_up(call, error)
             return
-        if call.pauses is None:
-            call.pauses = retry_pauses()
         call.stage = Stage.PAUSING
         self._pausing[call] = now + next(call.pauses)
 

@@ -105,6 +105,11 @@ class TableHold(LeasedHold):
         return self._is_granted and not self._loss
 
     @property
+    def time_left(self) -> float:
+        """The seconds until the caller's timeout. A single attempt has none, and may take the service's."""
+        return self._deadline.remaining(math.inf) if self._deadline.timeout else math.inf
+
+    @property
     def has_given_up(self) -> bool:
         return self._deadline.cancelled or self.service.closed
 
@@ -260,7 +265,10 @@ class TableService(LockService):
 
     def ask_for_caller(self, calls: Sequence[LockCall], waiter: TableHold | None = None) -> Answers:
         """Return the answers to calls for which a caller of the lock waits. Raises LockUnavailable."""
-        return self.ask(calls, calls[0].wait + self.settings.timeout, waiter)
+        timeout = calls[0].wait + self.settings.timeout
+        if self.max_outage and waiter is not None:
+            timeout = min(timeout, waiter.time_left + deadlines.GRACE)
+        return self.ask(calls, timeout, waiter)
 
     def ask_persistently(self, calls: Sequence[LockCall], waiter: TableHold | None = None) -> Answers:
         """Return the answers to calls, with the timeouts, retries and errors of the table's other calls."""

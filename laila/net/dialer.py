@@ -6,7 +6,6 @@ import contextlib
 import socket
 import threading
 import time
-from concurrent.futures import ThreadPoolExecutor
 from enum import Enum
 from functools import partial
 from typing import Protocol
@@ -48,7 +47,6 @@ class DialerOwner(Protocol):
 
     limits: Limits
     events: Events
-    resolver: ThreadPoolExecutor
 
     @property
     def reactor(self) -> Reactor: ...
@@ -164,13 +162,12 @@ class Dialer:
             self._resolved(resolve(self.host, self.port))
             return
         try:
-            self._communication.resolver.submit(self._resolve)
-        except RuntimeError:
-            # Python shuts executors down when the main thread ends, but other threads may go on.
             threading.Thread(target=self._resolve, name="laila-dns", daemon=True).start()
+        except RuntimeError as error:
+            self._failed(Unreachable(f"{self.host} cannot be resolved now: {error}"))
 
     def _resolve(self) -> None:
-        """Resolve the name in a thread of the resolver, and continue in the I/O thread."""
+        """Resolve the name in a thread of its own, and continue in the I/O thread."""
         try:
             then = partial(self._resolved, resolve(self.host, self.port))
         except LailaError as error:

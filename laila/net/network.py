@@ -14,7 +14,6 @@ import socket
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from typing import Generic, cast
 
@@ -101,7 +100,6 @@ class Network(Completable, Generic[Peer]):
             MemoryBudget(max(limits.body_budget // 2, _MIN_READ_AHEAD)),
         )
         self._reactor: Reactor | None = None
-        self.resolver = ThreadPoolExecutor(4, f"laila-dns-{name}")  # it starts threads at the first use
         self._reactor_lock = new_mutex()
         self._listeners: dict[Listener, ServerSocket] = {}
         self._dialers: list[Dialer] = []
@@ -231,7 +229,6 @@ class Network(Completable, Generic[Peer]):
             time.sleep(0.01)
         for link in list(self._links):
             self._close_link(link)
-        self.resolver.shutdown(wait=False, cancel_futures=True)
         self._reactor.close()
         self.peers.clear()
 

@@ -86,7 +86,7 @@ class Communication(Network[Peer]):
 
     _unlisted = (
         "abandon act_for add_link advertised_address authenticated dialers dialing forget_dialer forked "
-        "hello_received instance keep lost may_close opened paused reactor relay_spool resolver stop_reason"
+        "hello_received instance keep lost may_close opened paused reactor relay_spool stop_reason"
     )
 
     def __init__(

@@ -20,7 +20,7 @@ from laila.pools.ids import is_random_id, split_reference
 from laila.system.display import formatting
 from laila.system.display.prompt import Facts, HtmlRepr
 from laila.system.memory.buffers import foreseen, uncounted
-from laila.system.runtime.activity import checkpoint
+from laila.system.runtime.activity import checkpoint, stop_if_abandoned
 
 _BATCH = 200
 _BATCH_BYTES = 4 << 20
@@ -186,9 +186,10 @@ def _undamaged(backend: Backend, keys: Sequence[str]) -> list[tuple[str, Encoded
 def _peeks(backend: Backend, keys: Iterable[str]) -> Iterator[tuple[str, Peek]]:
     remaining = iter(keys)
     while batch := list(islice(remaining, _BATCH)):
-        checkpoint()
+        stop_if_abandoned()
         with uncounted():
             peeks = backend.peek(batch)
+        checkpoint()
         yield from ((key, peek) for key, peek in zip(batch, peeks, strict=True) if peek is not None)
 
 

@@ -12,8 +12,13 @@ from contextlib import suppress
 
 import pytest
 
+import laila
 from laila import constant
-from laila.errors import LailaError
+from laila.connection import attempts
+from laila.errors import LailaError, LockRefused, StorageError
+from laila.locks.table_lock import TableService
+from laila.system.runtime.activity import report_progress
+from tests.support.ports import free_port
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.real
@@ -169,3 +174,29 @@ def test_an_outage_does_not_stop_an_event_loop(store):
         with store.paused():
             calls = asyncio.run(main())  # only the end of the outage would let a blocked loop go on
         assert all(isinstance(call.exception, KeyError) for call in calls)
+
+
+def test_attempts_that_fail_after_some_progress_do_not_move_the_deadline(monkeypatch):
+    def fail(*_):
+        report_progress(time.monotonic())
+        time.sleep(0.2)
+        raise StorageError("the server has reset the connection", reason="ECONNRESET", executed="no")
+
+    monkeypatch.setattr(attempts, "run_on", fail)
+    with laila.connect(f"postgresql://laila@127.0.0.1:{free_port()}/db", timeout=0.5) as connection:
+        with pytest.raises(StorageError):
+            connection.exists("entry").wait(20)
+
+
+def test_a_lock_gives_a_silent_store_little_more_than_its_own_timeout(monkeypatch):
+    allowed = []
+
+    def ask(_service, _calls, timeout, _waiter=None):
+        allowed.append(timeout)
+        raise LockRefused("no node was asked")
+
+    monkeypatch.setattr(TableService, "ask", ask)
+    with laila.connect(f"laila://127.0.0.1:{free_port()}/alpha", secret=uuid.uuid4().hex) as connection:
+        with pytest.raises(LockRefused):
+            connection.lock("report").acquire(1)
+    assert 2 <= allowed[0] <= 3

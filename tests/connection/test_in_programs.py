@@ -141,6 +141,21 @@ cluster.agent().run(work, ["interrupted"])
         connection.lock("of the function").acquire(20).release()
 
 
+def test_a_thread_may_connect_after_the_main_thread_has_returned(store, tmp_path):
+    text = """
+import os, threading, laila
+def work():
+    threading.main_thread().join()
+    cluster = laila.connect(os.environ["LAILA_STORE"].replace("127.0.0.1", "localhost"))
+    with cluster.lock("late"):
+        cluster.artifacts.create("late", "text")
+        print(cluster.update("late", lambda count: count + 1, default=0).data)
+threading.Thread(target=work).start()
+"""
+    with start_program(store, text, tmp_path) as program:
+        assert (program.communicate(timeout=120), program.returncode) == (("1\n", ""), 0)
+
+
 def test_the_lock_of_a_daemon_thread_stays_held_at_the_exit(store, tmp_path):
     text = """
 import threading, time, laila

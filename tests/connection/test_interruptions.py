@@ -162,7 +162,7 @@ def test_an_exception_at_any_line_reaches_the_program_and_blocks_nothing(
         raise kind
 
     monkeypatch.setattr("laila.entries.turns.PATIENCE", 0.02)
-    monkeypatch.setattr("laila.system.runtime.interrupts._RECENT", 0.0)
+    monkeypatch.setattr("laila.system.runtime.interrupts.RECENT", 0.0)
     on_signal(interrupt)
     interruptions = 0
     with store.connect() as connection:

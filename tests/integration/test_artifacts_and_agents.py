@@ -19,7 +19,6 @@ import pytest
 from laila import DistributedAgent, SharedArtifactStore
 from laila.errors import LailaError
 from laila.testing import Lab, RuleBasedWorkload, at_end, eventually, operation, unique
-from tests.support.pauses import pause
 
 TIMEOUT = 120
 
@@ -169,7 +168,7 @@ def test_killed_and_paused_workers_are_replaced_and_the_late_one_is_refused(
             stack.enter_context(late_worker(s3_address or address, credential, name)) for name in names
         )
         killed.kill()
-        pause(paused.pid)
+        paused.send_signal(signal.SIGSTOP)
         successor = stack.enter_context(closing(Worker(address, credential)))
         for name in names:
             wait_until(partial(successor.agent.claim_task, name), f"the task {name}")

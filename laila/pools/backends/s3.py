@@ -845,7 +845,8 @@ class S3Backend(ServerBackend, BatchRemoving, DatedListing, Searchable, Tagged, 
             yield
             report_progress(SYSTEM.now())
         except ClientError as error:
-            report_progress(SYSTEM.now())
+            if error.response.get("ResponseMetadata", {}).get("HTTPStatusCode") in (404, 412):  # an answer
+                report_progress(SYSTEM.now())
             code = str(error.response.get("Error", {}).get("Code", ""))
             if code in _ABSENT and (absent_is_none or "IfMatch" in condition):
                 return

@@ -20,7 +20,7 @@ PATIENCE = 1.0
 """Seconds without an answer after which an interrupted program stops waiting for a clean-up."""
 _LATER_FRACTION = 0.2
 """The part of `PATIENCE` that is left for each further clean-up, once a server was found silent."""
-_RECENT = 5.0
+RECENT = 5.0
 """Seconds for which an interrupt, or a silent server, counts as part of the same exit."""
 
 _interrupted_at = -math.inf
@@ -52,7 +52,7 @@ def follows_ctrl_c() -> bool:
         errors.append(getattr(sys, "last_value", None))
     if any(isinstance(error, KeyboardInterrupt) for error in errors):
         return True
-    return time.monotonic() < _interrupted_at + _RECENT
+    return time.monotonic() < _interrupted_at + RECENT
 
 
 def is_interrupted() -> bool:
@@ -107,7 +107,7 @@ def note_answer() -> None:
 
 def patience() -> float:
     """Return the seconds for which an interrupted program waits for the next answer."""
-    return PATIENCE * _LATER_FRACTION if time.monotonic() < _silent_at + _RECENT else PATIENCE
+    return PATIENCE * _LATER_FRACTION if time.monotonic() < _silent_at + RECENT else PATIENCE
 
 
 def clean_up(action: Callable[[], object]) -> None:
