@@ -16,6 +16,7 @@ from laila.replication.protocol import ANY
 from laila.replication.raft.messages import MemberInfo
 from laila.replication.storage import history
 from laila.replication.storage.wal import PADDING
+from laila.trust.keyring import Role
 from tests.replication import programs
 from tests.replication.cluster import Cluster
 from tests.replication.programs import connect
@@ -313,3 +314,29 @@ def test_a_read_of_several_pages_has_one_revision(
     world.start_program(overwrite)
     world.pass_time(0.5)
     assert list(map(len, world.run_program(revisions))) == [1, 1]
+
+
+def test_a_new_leader_shows_a_watcher_no_revision_before_an_acknowledged_write(world: Cluster) -> None:
+    """The client would take it for a rollback."""
+
+    def ask_all() -> bool:
+        for machine in others:
+            machine.run(lambda machine=machine: machine.replica.handle(request, answers.append, Role.READ))
+        return any(isinstance(answer, tuple) for answer in answers)
+
+    first = write(world, {b"efirst": b""}, label=b"label")
+    world.until(world.has_converged, "the first write was not applied")
+    leader = head(world)
+    others = [machine for machine in world.voters() if machine is not leader]
+    acknowledged: list[int] = []
+    world.start_program(lambda: acknowledged.append(programs.put(connect(world), {b"esecond": b""})))
+    while not acknowledged:
+        world.pass_time(0.0001)
+    leader.crash(power=False)
+    request = protocol.LabelChanges(ANY, b"label", b"label\xff", first - 1, first, b"")
+    answers: list[object] = []
+    for _ in range(100_000):
+        if ask_all():
+            break
+        world.pass_time(0.0005)
+    assert min(answer[0] for answer in answers if isinstance(answer, tuple)) >= acknowledged[0]

@@ -535,9 +535,7 @@ class Requests:
         return differs()
 
     async def _label_changes(self, reply: Reply, request: protocol.LabelChanges) -> tuple[int, Any]:
-        if request.since is not None:
-            self._member.lead()
-            await self._tasks.between_transactions()
+        if request.since is not None and await self._is_up_to_date():
             page = label_changes.next_page(self._machine, request)
             # These changes are committed and in order. Only the answer that there are none needs a quorum's word.
             if isinstance(page, tuple) and page[0]:
@@ -547,6 +545,15 @@ class Requests:
         await self._tasks.answer_of(lambda reply: self._member.lead().read(reply, scope, lambda: None))
         await self._tasks.between_transactions()
         return self._table.header.revision, label_changes.next_page(self._machine, request)
+
+    async def _is_up_to_date(self) -> bool:
+        """Whether this leader has applied all that earlier ones have committed. Raises NotLeader.
+
+        Until then, a client that has seen a later revision would take its answer for a sign of a rollback.
+        """
+        await self._tasks.between_transactions()
+        self._member.lead()
+        return self._table.header.applied.term == self._raft.term
 
     async def _await_labels(self, reply: Reply, request: protocol.AwaitLabels) -> bool:
         checked = request.since
