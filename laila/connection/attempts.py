@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 import time
 from collections.abc import Callable
 from typing import Any
@@ -76,5 +77,7 @@ def send_over(link: Link, name: str, call: Call, *, is_awaited: bool = False) ->
         op, pool, arguments, buffers, _ = versioned_request_of(future, name)
     else:
         op, pool, arguments, buffers, _ = request_of(future, name, call.arguments)
+    if call.writes and call.thread != threading.main_thread().ident:
+        link.has_bystanders = True
     timeout = call.deadline.ends - time.monotonic() + _LINK_MARGIN
     link.submit(pack_call(op, pool, arguments), buffers, future, timeout, send=not is_awaited)

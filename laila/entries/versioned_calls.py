@@ -298,7 +298,7 @@ def _attempting(
     while True:
         started = time.monotonic()
         patience = min(max(0.0, deadline - started), _MAX_TURN_WAIT)
-        yield (read := send(VersionedRequest(READ, key, seconds=patience)))
+        yield (read := _unlogged(send(VersionedRequest(READ, key, seconds=patience))))
         if isinstance(read.exception, EntryNotFound) and default is not NOT_GIVEN:
             # Through an entry, so that a function that changes its argument gets a fresh default in each attempt.
             entry = _first(named, function(variable(default, history=False)._writable_data()))
@@ -307,7 +307,7 @@ def _attempting(
             old: Entry = read.result
             entry = old._updated(function)
             request = VersionedRequest.write({entry.global_id: old.version}, entry._to_store())
-        yield (write := send(request))
+        yield (write := _unlogged(send(request)))
         if not isinstance(write.exception, ConditionFailed):
             write.wait()
             return entry._at_version(write._version)
@@ -317,6 +317,12 @@ def _attempting(
         backoff = min(2 * max(backoff, now - started), _MAX_BACKOFF)
         # Not the global generator: workers often seed it alike, and their results must not depend on conflicts.
         yield _pause(min(jitter.uniform(0, backoff), deadline - now))
+
+
+def _unlogged(step: VersionedFuture) -> VersionedFuture:
+    """The caller gets a step's error. If it has been cancelled, it knows already that the outcome is open."""
+    step._observed = True
+    return step
 
 
 def _first(named: str | Entry, data: Any) -> Entry:

@@ -11,7 +11,7 @@ Rules
 - A lock is held exactly while a hold exists. An `acquire` that returns none leaves none, and the end of a `with` block
   releases its hold, in whichever thread or task it ends.
 - A forked child holds nothing: its copies of holds are lost, and releasing them does not affect the parent.
-- The `async` methods never block the event loop, because each wait runs in its own thread.
+- The `async` methods never block the event loop, because each wait runs in another thread.
 
 Every lock service derives directly from `LockService`. Those with leases own a `LeasedRequests`. Each repeats a few
 lines to connect it, and in return can be read without two further base classes.
@@ -38,6 +38,7 @@ from laila.locks.callers import (
     in_thread,
     node_name,
     shares_thread,
+    turns,
 )
 from laila.system.closable import Closable
 from laila.system.name_rules import check_name
@@ -51,6 +52,8 @@ __all__ = ["Deadline", "Hold", "Holder", "Lock", "LockCapabilities", "LockServic
 LOSS_POLL_INTERVAL = 0.1
 """Seconds between two looks at the clock in `wait_lost`. One long sleep would not count the time of a suspend."""
 _OUTAGE_PAUSE = 0.25
+MAX_ASYNC_WAITERS = 16
+"""The tasks of one loop that wait for one lock in threads. Further ones queue in the loop, and need none."""
 GRACE_FRACTION = 0.2
 """The default grace, as a fraction of `ttl`. It leaves a renewal more than a third of `ttl` to be answered."""
 MAX_GRACE_FRACTION = 0.5
@@ -443,6 +446,8 @@ class Lock(_BlockManager):
     async def _acquire_async(
         self, timeout: float | None, shared: bool, purpose: str, block: Block | None
     ) -> Hold:
+        import asyncio
+
         owner = current_owner()
         self._check_request(owner, purpose, False)
         cancelled = self.service.clock.event()
@@ -454,7 +459,19 @@ class Lock(_BlockManager):
                 raise self._timeout_error(timeout)
             return hold
 
-        hold = await in_thread(work, cancel=cancelled.set, discard=Hold.release)
+        places = turns((id(self._holds), self.name, timeout == 0), MAX_ASYNC_WAITERS)
+        try:
+            async with asyncio.timeout(deadline.timeout or None):
+                await places.acquire()
+        except TimeoutError:
+            raise LockTimeout(
+                f"lock {self.name!r} was not free within {timeout:g} s, and other tasks of this program are still "
+                "waiting for it; try again later, or use a longer timeout"
+            ) from None
+        try:
+            hold = await in_thread(work, cancel=cancelled.set, discard=Hold.release)
+        finally:
+            places.release()
         return self._register(hold, owner, block)
 
     def hold(

@@ -16,7 +16,8 @@ import os
 import socket
 import sys
 import threading
-from collections.abc import Callable
+import weakref
+from collections.abc import Callable, Hashable
 from concurrent.futures import Future
 from contextvars import ContextVar
 from dataclasses import dataclass
@@ -27,11 +28,13 @@ from laila.system.display.formatting import plain
 from laila.system.runtime.clock import SYSTEM, Clock
 
 if TYPE_CHECKING:
-    from asyncio import Task
+    from asyncio import Semaphore, Task
 
 T = TypeVar("T")
 MAX_PURPOSE = 60
 """Characters of a purpose that are recorded; the rest is cut off."""
+_STARTS = object()
+_turns: weakref.WeakValueDictionary[Hashable, Semaphore] = weakref.WeakValueDictionary()
 
 
 @dataclass(frozen=True, slots=True)
@@ -192,6 +195,13 @@ class Deadline:
         return not self.expired
 
 
+def turns(key: Hashable, count: int) -> Semaphore:
+    """Return the semaphore with this many places that the tasks of the running loop share under a key."""
+    import asyncio
+
+    return _turns.setdefault((asyncio.get_running_loop(), key), asyncio.Semaphore(count))
+
+
 async def in_thread(
     work: Callable[[], T],
     *,
@@ -209,27 +219,36 @@ async def in_thread(
     done: Future[T] = Future()
     done.set_running_or_notify_cancel()  # so that a cancelled task does not cancel it: its result must be released
     taken = threading.Lock()  # acquired by the coroutine that gets the result, or by its release
+    is_abandoned = threading.Event()
 
     def run() -> None:
         try:
             done.set_result(work())
         except BaseException as error:
             done.set_exception(error)
-        if loop.is_closed():  # during the work: no coroutine will take the result
+        if is_abandoned.is_set() or loop.is_closed():  # no coroutine will take the result
             release()
 
     def release() -> None:
         if done.exception() is None and taken.acquire(False) and discard is not None:
             discard(done.result())
 
-    threading.Thread(target=run, name="laila-lock", daemon=True).start()
+    thread = threading.Thread(target=run, name="laila-lock", daemon=True)
+    if cancel is None:
+        thread.start()
+    else:
+        async with turns(_STARTS, 1):  # a start takes a while, so the loop's other tasks run between two
+            await asyncio.sleep(0)
+            thread.start()
     try:
         result = await asyncio.wrap_future(done)
     except BaseException:
         if not done.done() or done.exception() is None:  # else the work itself raised this
             if cancel is not None:
                 cancel()
-            threading.Thread(target=release, name="laila-lock", daemon=True).start()
+            is_abandoned.set()
+            if done.done() and discard is not None:  # otherwise its own thread does that
+                threading.Thread(target=release, name="laila-lock", daemon=True).start()
         raise
     taken.acquire(False)
     return result

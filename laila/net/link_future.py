@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import math
 import sys
 import weakref
 from abc import abstractmethod
-from collections.abc import Iterator
-from typing import Any
+from collections.abc import Hashable, Iterator
+from typing import Any, cast
 
 from laila.codec import Buffer
 from laila.errors import LailaError, ProtocolError
@@ -68,6 +69,19 @@ def left_to_parent() -> Iterator[None]:
     _unread.clear()
 
 
+def _log_if_unread(future: Future) -> None:
+    if future._error is not None and not future._observed:
+        _log_failure(future.what, future._error)
+
+
+@functools.cache
+def _with_finalizer(kind: Any) -> Any:
+    """Return the class for a future that has failed. Python drops the exception of a signal handler in a finalizer."""
+    if hasattr(kind, "__del__"):
+        return kind
+    return type(kind)(kind.__name__, (kind,), {"__slots__": (), "__del__": _log_if_unread})
+
+
 class LinkFuture(Future):
     """A future that a link can complete, as its `PendingCall`."""
 
@@ -100,8 +114,8 @@ class LinkFuture(Future):
 
         The call may have taken effect anyway.
         """
+        self._observed = True
         if (cancel := getattr(self.driver, "cancel", None)) is not None:
-            self._observed = True
             cancel(self)
 
 
@@ -115,12 +129,9 @@ class RequestFuture(LinkFuture):
         Future.__init__(self, op.name.lower())
         self.op = op
 
-    def __del__(self) -> None:
-        error = getattr(self, "_error", None)  # an exception may have ended `__init__`
-        if error is not None and not self._observed:
-            _log_failure(self.what, error)
-
     def reject(self, error: BaseException, callbacks: bool = True) -> None:
+        if not self._observed:
+            self.__class__ = _with_finalizer(cast(Hashable, type(self)))
         _unread.add(weakref.ref(self, _unread.discard))
         at_exit_once(log_unread_failures)
         super().reject(error, callbacks)

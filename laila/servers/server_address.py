@@ -5,7 +5,7 @@ No message, representation or cause of an error shows a password.
 
 from __future__ import annotations
 
-import importlib
+import importlib.util
 import re
 import traceback
 from collections.abc import Mapping
@@ -231,7 +231,16 @@ def client_library(needed_by: str, module: str, extra: str) -> ModuleType:
     try:
         return importlib.import_module(module)
     except ImportError as error:
-        raise BadConfig(
-            f"{needed_by} needs {module.partition('.')[0]}, which is not installed; run: pip install "
-            f"'laila-kit[{extra}]'"
-        ) from error
+        raise _not_installed(needed_by, module, extra) from error
+
+
+def require_library(needed_by: str, module: str, extra: str) -> None:
+    """Raise like `client_library`, but import nothing yet. gevent must patch `ssl` before some libraries see it."""
+    if importlib.util.find_spec(module) is None:
+        raise _not_installed(needed_by, module, extra)
+
+
+def _not_installed(needed_by: str, module: str, extra: str) -> BadConfig:
+    return BadConfig(
+        f"{needed_by} needs {module.partition('.')[0]}, which is not installed; run: pip install 'laila-kit[{extra}]'"
+    )

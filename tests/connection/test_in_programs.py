@@ -14,8 +14,9 @@ import pytest
 
 import laila
 from laila import constant
-from laila.errors import Closed, LimitExceeded, LockReentered
+from laila.errors import Closed, LimitExceeded, LockReentered, LockTimeout
 from laila.locks import connect
+from laila.locks.base import MAX_ASYNC_WAITERS
 from laila.replication.pool import ReplicatedBackend
 from tests.support.lossy_proxy import LossyProxy
 from tests.support.pauses import pause
@@ -254,3 +255,48 @@ for _ in range(2):
             program.stdin.flush()
             program.send_signal(signal.SIGCONT)
             assert program.communicate(timeout=120)[0] == "None\n"
+
+
+@pytest.mark.parametrize("before", ["pass", "work()"])
+def test_a_child_that_patches_threads_after_its_fork_can_lock_and_wait(store, tmp_path, before):
+    """A worker of `gunicorn -k gevent --preload` does that."""
+    pytest.importorskip("gevent")
+    if store.address.startswith("s3:") and before != "pass":
+        pytest.skip("boto3 cannot be imported before the patch")
+    text = f"""
+import os, warnings, laila
+warnings.simplefilter("ignore")
+cluster = laila.connect()
+def work():
+    with cluster.lock("green"):
+        cluster.update("green", lambda count: count + 1, default=0)
+    cluster.wait_for("green")
+    cluster.artifacts.create(os.urandom(8).hex(), "text")
+{before}
+if os.fork() == 0:
+    import gevent.monkey
+    gevent.monkey.patch_all()
+    gevent.joinall([gevent.spawn(work) for _ in range(4)], raise_error=True)
+    print("done", flush=True)
+    os._exit(0)
+os.wait()
+"""
+    with start_program(store, text, tmp_path) as program:
+        assert program.communicate(timeout=120) == ("done\n", "")
+
+
+def test_many_tasks_wait_for_a_lock_in_a_few_threads(store):
+    async def take():
+        async with connection.lock("crowded", timeout=None):
+            return sum(thread.name == "laila-lock" for thread in threading.enumerate())
+
+    async def main():
+        with holder.lock("crowded"):
+            tasks = [asyncio.ensure_future(take()) for _ in range(3 * MAX_ASYNC_WAITERS)]
+            await asyncio.sleep(0)
+            with pytest.raises(LockTimeout, match="other tasks"):
+                await connection.lock("crowded").acquire_async(0.2)
+        return await asyncio.gather(*tasks)
+
+    with store.connect() as holder, store.connect() as connection:
+        assert max(asyncio.run(main())) < 2 * MAX_ASYNC_WAITERS

@@ -1,6 +1,7 @@
 """The web program of docs/library/workers.md counts every visit under real servers, across a restart of the nodes."""
 
 import os
+import re
 import shutil
 import signal
 import socket
@@ -107,7 +108,7 @@ with cluster.lock("migration"):
 cluster.artifacts.create("plan", "first")
 def after_fork():  # Python has not noticed the fork, so it lists the threads of the master
     threads = [thread.name for thread in threading.enumerate()]
-    with cluster.lock("migration"):
+    with cluster.lock("migration"), cluster.agent().start_heartbeat():
         print("REPORT", threads, cluster.remember("starts").data, file=sys.stderr, flush=True)
 uwsgi.post_fork_hook = after_fork
 app = print
@@ -122,7 +123,7 @@ app = print
         start_new_session=True,
     ) as process:
         try:
-            report = next(line for line in process.stderr if "REPORT" in line or "Traceback" in line)
+            report = next(line for line in process.stderr if re.search("REPORT|Traceback|keeper", line))
         finally:
             os.killpg(process.pid, signal.SIGKILL)
     assert "REPORT ['MainThread'] 1" in report

@@ -7,6 +7,7 @@ import signal
 import sys
 import threading
 import uuid
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -14,6 +15,7 @@ import pytest
 
 import laila
 from laila import constant
+from laila.net.transport.tls import TlsStream
 from tests.support.effort import amount
 from tests.support.waiting import wait_until
 
@@ -42,7 +44,7 @@ def traced(call, on_line):
 
     def trace(frame, event, _):
         code = frame.f_code
-        if not code.co_filename.startswith(PACKAGE) or code.co_name == "__del__":
+        if not code.co_filename.startswith(PACKAGE) or code.co_name in ("__del__", "_log_if_unread"):
             return None
         if event == "line":
             text = linecache.getline(code.co_filename, frame.f_lineno).strip()
@@ -228,3 +230,34 @@ def test_a_signal_handler_can_close_the_connection(store, on_signal, calls):
             if sent:
                 wait_until(lambda: "closed" in repr(connection), "the connection to be closed")
     wait_until(lambda: not any(thread.name == "laila-close" for thread in threading.enumerate()), "its end")
+
+
+@pytest.mark.parametrize("store", ["node"], indirect=True)
+def test_a_signal_cannot_end_the_link_on_which_other_threads_write(store, monkeypatch):
+    reads = []
+    decrypt_into = TlsStream.decrypt_into
+
+    def recorded(*arguments):
+        reads.append(threading.current_thread())
+        return decrypt_into(*arguments)
+
+    def reads_the_link():
+        reads.clear()
+        for _ in range(50):
+            connection.remember("read").wait()
+        return threading.main_thread() in reads
+
+    monkeypatch.setattr(TlsStream, "decrypt_into", recorded)
+    with store.connect() as connection, ThreadPoolExecutor(1) as other:
+        connection.memorize(constant(1, nickname="read")).wait()
+        assert reads_the_link()
+        other.submit(connection.update, "other", abs, default=0).result()
+        assert not reads_the_link()
+
+
+def test_only_a_future_that_has_failed_has_a_finalizer(store):
+    """Python drops an exception that a signal handler raises there."""
+    with store.connect() as connection:
+        futures = [connection.exists("absent"), connection.remember("absent")]
+        assert [future.exception is None for future in futures] == [True, False]
+    assert not hasattr(futures[0], "__del__")

@@ -12,6 +12,7 @@ import signal
 import socket
 import subprocess
 import sys
+import sysconfig
 import threading
 import weakref
 from collections.abc import Callable
@@ -148,7 +149,7 @@ class Keeper:
         mask = signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
         try:
             subprocess.run(
-                [sys.executable, "-S", "-P", _PROGRAM, *map(str, arguments), str(events.fileno())],
+                [_python(), "-S", "-P", _PROGRAM, *map(str, arguments), str(events.fileno())],
                 pass_fds=[events.fileno()],
                 stdin=channel.fileno(),
                 stdout=subprocess.DEVNULL,
@@ -167,6 +168,13 @@ class _Pickler(pickle.Pickler):
 
     def reducer_override(self, value: object) -> Any:
         return value.reduce_for_child() if isinstance(value, ReloadingKeyring) else NotImplemented
+
+
+def _python() -> str:
+    """Return the interpreter. uWSGI embeds one, and names itself as the executable."""
+    if "uwsgi" not in sys.modules:
+        return sys.executable
+    return f"{sysconfig.get_config_var('BINDIR')}/python{sysconfig.get_python_version()}"
 
 
 def _send(events: socket.socket, datagram: bytes) -> None:

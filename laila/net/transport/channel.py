@@ -103,6 +103,7 @@ class Channel(ABC):
         "bytes_in",
         "closed",
         "dialed",
+        "has_bystanders",
         "last_contact",
         "lock",
         "low_priority",
@@ -137,6 +138,8 @@ class Channel(ABC):
         self._stream: TlsStream | None = None
         # Reentrant, because a callback that runs while this thread reads may itself wait for an answer.
         self._reading = threading.RLock()
+        self.has_bystanders = False
+        """Whether the main thread must not read: a signal there would end the link, and with it others' writes."""
         self._driver: int | None = None
         self._blocked = dialed
         self._borrower: Borrower | None = None
@@ -227,7 +230,8 @@ class Channel(ABC):
             raise RuntimeError("the I/O thread must not wait for an answer")
         leading = False
         try:
-            leading = self._reading.acquire(False)
+            if not (self.has_bystanders and thread == threading.main_thread().ident):
+                leading = self._reading.acquire(False)
             if leading:
                 # Without the lock: if a patrol ends the claim just now, both threads watch, which only costs time.
                 self._driver = thread

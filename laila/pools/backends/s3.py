@@ -73,7 +73,7 @@ from laila.pools.record_format import (
     unpack,
 )
 from laila.pools.store_binding import ID_KEY
-from laila.servers.server_address import ServerAddress, client_library, with_options
+from laila.servers.server_address import ServerAddress, require_library, with_options
 from laila.servers.store_argument import StoreArgument
 from laila.system.memory import buffers
 from laila.system.runtime import forks
@@ -223,7 +223,7 @@ class S3Pool(Pool):
             login = (access_key_id, secret_access_key)
         if url is None:
             url = f"s3://{bucket_name}?{urlencode(query)}"
-        client_library("an s3 pool", "boto3", "s3")
+        require_library("an s3 pool", "boto3", "s3")
         super().__init__(S3Backend(ServerOptions.parse(url, login, pool, timeout, OPTIONS)), nickname)
         self.opener = functools.partial(S3Pool, url, login=login, pool=pool, timeout=timeout)
         self.name = self.backend.name

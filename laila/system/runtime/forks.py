@@ -1,7 +1,8 @@
 """Connections after a fork: a child must neither use nor close those of its parent.
 
 A server that forks in C, such as uWSGI, runs none of Python's hooks. So the entrances of a connection also compare the
-process id, and run laila's hooks late.
+process id, and run laila's hooks late. A worker of `gunicorn -k gevent` patches `threading` after the hooks have run,
+so its first call has the inherited objects make their locks once more.
 """
 
 from __future__ import annotations
@@ -32,6 +33,8 @@ _pid = os.getpid()
 """The process whose hooks have run."""
 _noticing: dict[int, threading.RLock] = {}
 _noticed: dict[int, bool] = {}
+_unpatched: list[weakref.ref[Any]] = []
+"""Until a child's first call: the objects that have made new locks there, while its threads were not green."""
 
 
 def in_child(hook: Callable[[], object]) -> None:
@@ -44,6 +47,8 @@ def notice_fork() -> None:
     global _pid
     pid = os.getpid()
     if pid == _pid:
+        if _unpatched:
+            _notice_patch()
         return
     with _noticing.setdefault(pid, threading.RLock()):  # a lock of the parent might be taken
         if pid == _pid or _noticed.get(pid):
@@ -56,6 +61,13 @@ def notice_fork() -> None:
         finally:
             _pid = pid
             _noticed.clear()
+
+
+def _notice_patch() -> None:
+    owners = [reference() for reference in _unpatched]
+    _unpatched.clear()
+    if threads_are_green():
+        _leave_to_parent([owner for owner in owners if owner in connected])  # some leave it for good
 
 
 def unlocked_in_child(lock: Lock) -> Lock:
@@ -130,8 +142,14 @@ class PerProcess(Generic[Resource]):
 def _after_fork() -> None:
     for lock in () if threads_are_green() else list(_locks):  # greenlets go on in the child
         lock._at_fork_reinit()  # as `logging` and `concurrent.futures` do with theirs
+    owners = list(connected)
+    _unpatched[:] = () if threads_are_green() else map(weakref.ref, owners)
+    _leave_to_parent(owners)
+
+
+def _leave_to_parent(owners: list[Any]) -> None:
     with contextlib.ExitStack() as calls:  # makes every call, even after one of them raised
-        for owner in list(connected):
+        for owner in owners:
             calls.callback(owner.leave_to_parent)
 
 

@@ -74,13 +74,19 @@ class Subscriptions:
     def add(self, key: str, wake: Callable[[], object], feed: Feed | None = None) -> None:
         """Call `wake` after each write of the key. It must neither block nor raise."""
         forks.connected.add(self)
+        thread = None
         with self._lock:
             self.by_key.setdefault(key, set()).add(wake)
             if feed is not None and self._thread is None:
                 thread = threading.Thread(target=self._follow, args=(feed,), name="laila-feed", daemon=True)
-                with contextlib.suppress(RuntimeError):  # out of threads: the periodic reads remain
-                    thread.start()
-                    self._thread = thread
+                self._thread = thread
+        if thread is not None:  # not under the lock, which may be older than gevent's patch: a start switches
+            try:
+                thread.start()
+            except BaseException as error:
+                self._thread = None
+                if not isinstance(error, RuntimeError):  # out of threads: the periodic reads remain
+                    raise
 
     def remove(self, key: str, wake: Callable[[], object]) -> None:
         with self._lock:
@@ -126,7 +132,7 @@ class Subscriptions:
         self._closed.set()
         self.notify(self.by_key)
         thread = self._thread
-        if thread is not None and thread is not threading.current_thread():
+        if thread is not None and thread.is_alive() and thread is not threading.current_thread():
             thread.join(_CLOSE_TIMEOUT)
 
     def _follow(self, feed: Feed) -> None:
