@@ -32,7 +32,7 @@ from laila.coordination.application_table import table_of
 from laila.entries.call_future import CallFuture
 from laila.entries.memory_api import MemoryApi
 from laila.entries.versioned_calls import VersionedFuture
-from laila.errors import BadConfig, BadValue, Closed, UnknownPeer
+from laila.errors import BadConfig, BadValue, Closed, LailaError, UnknownPeer
 from laila.net.link_future import log_unread_failures
 from laila.pools.base import Pool
 from laila.pools.schemes import server_kind
@@ -41,7 +41,7 @@ from laila.servers.server_address import split, without_password
 from laila.system.closable import Closable
 from laila.system.display.prompt import Facts
 from laila.system.runtime import deadlines, reentry
-from laila.system.runtime.exits import at_exit_once
+from laila.system.runtime.exits import at_exit_once, silence_daemon_threads
 from laila.system.runtime.forks import PerProcess, connected, notice_fork, unlocked_in_child
 from laila.trust.identity import client_identity
 from laila.trust.keyring import Keyring, Secret, cluster_keyring
@@ -361,6 +361,7 @@ def _rest_all() -> None:
 
 
 def _finish_at_exit() -> None:
+    silence_daemon_threads(LailaError)  # their calls are about to lose their links
     for connection in list(_connections.values()):
         if not connection._closed and connection._locks is not None:
             connection._locks.release_at_exit()

@@ -276,7 +276,7 @@ class Dispatcher:
         began = time.monotonic()
         self._wake()
         while calls := [
-            call for call in (*list(self._new), *list(self._calls)) if _is_worth_waiting_for(call)
+            call for call in (*list(self._new), *list(self._calls)) if _is_worth_waiting_for(call, began)
         ]:
             is_in_outage = self.route.pool() is None and self.route.node() is None and self.route.is_settled
             if is_in_outage and not any(call.writes for call in calls):
@@ -749,8 +749,13 @@ def _require_room_for_wait(waiting: int, link: Link) -> None:
         )  # fmt: skip
 
 
-def _is_worth_waiting_for(call: Call) -> bool:
-    return not (call.future.done or call.is_wait)
+def _is_worth_waiting_for(call: Call, since: float) -> bool:
+    """Of the calls that begin during a drain, only those of callbacks are. A daemon thread may never stop."""
+    if call.future.done or call.is_wait:
+        return False
+    return call.deadline.began <= since or any(
+        thread.ident == call.thread and thread.name.startswith("laila-") for thread in threading.enumerate()
+    )
 
 
 def _is_silence(error: BaseException | None) -> bool:

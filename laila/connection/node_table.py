@@ -233,6 +233,7 @@ class NodeTable(Table):
         nodes = self._nodes()
         node = node or nodes.require().pick()
         future = node.peer.invoke(TABLE_SERVICE, request.to_wire(), buffers)
+        future._observed = True  # noqa: SLF001  # its error is raised, even if the program ends first
         try:
             if await_answer is not None:
                 future.long_poll = True

@@ -110,9 +110,13 @@ class Future(Waitable):
         Raises:
             DeadlineExceeded: The timeout expired. The call itself continues.
         """
+        self._observed = True  # already now, since the program may end before this thread wakes
         if not self.done:
-            self.finish(timeout)
-        self._observed = True
+            try:
+                self.finish(timeout)
+            except BaseException:
+                self._observed = False
+                raise
         if self._error is not None:
             raise self._error
         try:
@@ -124,10 +128,10 @@ class Future(Waitable):
     @property
     def data(self) -> Any:
         """The remembered payload or payloads, or the memorized id or ids. Blocks until the call has finished."""
+        self._observed = True
         if not self.done:
             self.finish(None)
         if self._error is not None:
-            self._observed = True
             raise self._error
         if self._data is _PENDING:
             try:

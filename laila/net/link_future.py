@@ -15,7 +15,7 @@ from laila.codec import Buffer
 from laila.errors import LailaError, ProtocolError
 from laila.net.futures import Future
 from laila.net.wire.messages import INVOKE, Opcode, ServiceAnswer, unpack
-from laila.system.runtime.exits import at_exit_once
+from laila.system.runtime.exits import at_exit_once, is_left_at_exit
 
 _last_logged = ""
 _quiet = False
@@ -70,7 +70,7 @@ def left_to_parent() -> Iterator[None]:
 
 
 def _log_if_unread(future: Future) -> None:
-    if future._error is not None and not future._observed:
+    if future._error is not None and not future._observed and not is_left_at_exit():
         _log_failure(future.what, future._error)
 
 

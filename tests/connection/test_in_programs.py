@@ -157,6 +157,27 @@ threading.Thread(target=work).start()
         assert (program.communicate(timeout=120), program.returncode) == (("1\n", ""), 0)
 
 
+def test_a_program_exits_quietly_while_daemon_threads_make_calls(store, tmp_path):
+    text = """
+import atexit, itertools, threading, time
+atexit.register(time.sleep, 0.5)  # it runs last, and gives the threads time to fail
+import laila
+cluster = laila.connect()
+has_written = threading.Event()
+def write():
+    for number in itertools.count():
+        cluster.memorize(laila.constant(number, nickname="daemon")).wait(600)
+        has_written.set()
+calls = write, lambda: cluster.agent().wait_result("never", 600), lambda: list(cluster.artifacts.watch("never"))
+for call in calls:
+    threading.Thread(target=call, daemon=True).start()
+has_written.wait()
+cluster.artifacts.exists("never")
+"""
+    with start_program(store, text, tmp_path) as program:
+        assert (program.communicate(timeout=120), program.returncode) == (("", ""), 0)
+
+
 def test_the_lock_of_a_daemon_thread_stays_held_at_the_exit(store, tmp_path):
     text = """
 import threading, time, laila

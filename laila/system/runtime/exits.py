@@ -34,3 +34,14 @@ def at_exit_once(call: Callable[[], object]) -> None:
 def is_left_at_exit() -> bool:
     """Whether this is a daemon thread of a program that has ended."""
     return threading.current_thread().daemon and not threading.main_thread().is_alive()
+
+
+def silence_daemon_threads(kind: type[BaseException]) -> None:
+    """From now on, print nothing for a daemon thread that ends with this kind of error. Call it only at the exit."""
+    report = threading.excepthook
+
+    def report_others(failure: threading.ExceptHookArgs) -> None:
+        if not (is_left_at_exit() and isinstance(failure.exc_value, kind)):
+            report(failure)
+
+    threading.excepthook = report_others
