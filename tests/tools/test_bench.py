@@ -15,6 +15,8 @@ import pytest
 from tools.lib.benchmarks import (
     agent_group,
     artifact_group,
+    call_group,
+    call_sizes,
     campaign_group,
     checker_group,
     checker_works,
@@ -51,6 +53,7 @@ GROUPS = (
     artifact_group.GROUP,
     lock_group.GROUP,
     replica_group.GROUP,
+    call_group.GROUP,
     checker_group.GROUP,
     controller_group.GROUP,
     campaign_group.GROUP,
@@ -103,7 +106,7 @@ def test_a_bar_is_judged_by_the_median_of_the_ratios_within_repetitions() -> Non
     verdicts = judge(results, bars)
     assert [(v.value, v.low, v.high) for v in verdicts[:3]] == [(0.3, 0.1, 0.4)] * 3
     assert [v.met for v in verdicts] == [True, False, False, None]  # the last two were not asked for
-    text = report(lock_group.GROUP, results, verdicts)
+    text = report(lock_group.GROUP, plan(Path()), results, verdicts)
     assert "bars: 1 met, 2 missed, 1 not measured" in text
 
 
@@ -162,6 +165,33 @@ def test_a_store_on_three_nodes_is_measured_whole(
     assert sorted(numbers) == sorted(metric for table in tables for metric, _, _ in table.columns), numbers
 
 
+def test_a_seed_gives_the_sizes_of_the_calls() -> None:
+    sizes = call_sizes.draw(1)
+    assert sizes == call_sizes.draw(1) != call_sizes.draw(2)
+    assert set(call_sizes.EVERYDAY) <= set(sizes)
+    assert sizes["put.small"] < sizes["put.large"] == sizes["put.tenfold"] / 10
+
+
+def test_calls_are_ranked_by_their_ratio_to_the_peer_or_else_to_the_older_build(tmp_path: Path) -> None:
+    results = Results(("nodes",), ("laila", "peer", older_build.NAME))
+    results.add("laila", 0, {"nodes.put.small": 1.0, "nodes.task.small": 6.0, "nodes.get.small": 8.0})
+    results.add("peer", 0, {"nodes.put.small": 2.0, "nodes.get.small": 1.0})
+    results.add(older_build.NAME, 0, {"nodes.put.small": 0.1, "nodes.task.small": 2.0})
+    rows = [(row.name, row.reference, row.ratio) for row in call_group.rows_of(results, "nodes")]
+    assert rows == [("get.small", "etcd", 8.0), ("task.small", "--against", 3.0), ("put.small", "etcd", 0.5)]
+    assert "mean of the 2 ratios to etcd: 2.00" in report(call_group.GROUP, plan(tmp_path), results, [])
+
+
+@pytest.mark.real
+@pytest.mark.parametrize("work", ["nodes", "postgres", "s3"])
+@pytest.mark.thorough(but=["nodes"])
+def test_every_call_is_measured(work: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(environments, "python", lambda environment: sys.executable)
+    monkeypatch.delenv("XDG_STATE_HOME", raising=False)
+    numbers = call_group.do(replace(plan(tmp_path), seconds=0.0, rows=("small",)), (work,), "laila")
+    assert list(numbers) == [f"{work}.{call}.small" for call in call_sizes.CALLS], numbers
+
+
 @pytest.mark.real
 def test_histories_that_are_measured_are_right_and_are_judged_by_both(tmp_path: Path) -> None:
     file = tmp_path / "history.jsonl"
@@ -214,7 +244,7 @@ def test_an_older_build_does_the_same_work_with_its_own_code(
     assert failure.startswith("against, few")
     assert "the older build" in failure
     results.add("against", 0, {"few.rate": results.all("laila", "few.rate")[0] / 4})
-    table = report(group, results, [])
+    table = report(group, plan(tmp_path), results, [])
     assert f"laila at {older.commit[:7]}" in table
     assert " 4.000" in table
 

@@ -6,6 +6,7 @@ import argparse
 import json
 import os
 import platform
+import secrets
 import shutil
 import signal
 import sys
@@ -19,6 +20,7 @@ from typing import Any
 from . import (
     agent_group,
     artifact_group,
+    call_group,
     campaign_group,
     checker_group,
     command_group,
@@ -34,6 +36,7 @@ from . import (
     server_group,
 )
 from .bars import Verdict, judge
+from .call_sizes import draw
 from .group import Group, Plan
 from .replica_contender import LISTED
 from .results import Results
@@ -48,6 +51,7 @@ GROUPS: dict[str, Group] = {
         artifact_group,
         lock_group,
         replica_group,
+        call_group,
         checker_group,
         controller_group,
         pool_group,
@@ -99,6 +103,8 @@ def main() -> int:
         etcd=options.etcd,
         system_etcd=shutil.which("etcd"),
         names=options.names,
+        seed=options.seed,
+        rows=options.rows,
     )
     try:
         for group, results in chosen:
@@ -111,7 +117,7 @@ def main() -> int:
     load.append(os.getloadavg()[0])
     measured = [(group, results, judge(results, group.bars)) for group, results in chosen]
     for group, results, verdicts in measured:
-        print(report(group, results, verdicts))
+        print(report(group, plan, results, verdicts))
     if load[0] > 0.5:
         print(f"The machine was busy before the run (load {load[0]:.1f}): the ratios are approximate.")
     write(options.json, plan, measured, {"began": began, "load": load, "against": older and older.commit})
@@ -143,7 +149,7 @@ def parse() -> argparse.Namespace:
         "--etcd",
         type=_program,
         metavar="PROGRAM",
-        help="the etcd for `replicas` and `locks` (default: the one on PATH)",
+        help="the etcd for `calls`, `replicas` and `locks` (default: the one on PATH)",
     )
     parser.add_argument(
         "--against", metavar="COMMIT", help="also measure laila at this commit, and compare with it"
@@ -162,6 +168,20 @@ def parse() -> argparse.Namespace:
         default=10_000,
         metavar="N",
         help="number of entries for listing, rebuild and restore (default: 10000)",
+    )
+    parser.add_argument(
+        "--seed",
+        type=int,
+        default=secrets.randbelow(10_000),
+        metavar="N",
+        help="the seed for the sizes of `calls` (default: a new one)",
+    )
+    parser.add_argument(
+        "--rows",
+        type=_names(dict.fromkeys(part for row in draw(0) for part in (row, *row.split(".")))),
+        default=(),
+        metavar="A,B",
+        help="run only these rows of `calls`: a call, an input, or both, as in put, tenfold or get.small",
     )
     parser.add_argument(
         "--pin",
@@ -267,6 +287,7 @@ def write(path: Path, plan: Plan, measured: Measured, when: dict[str, Any]) -> N
         "versions": {environment: environments.versions(environment) for environment in sorted(used)},
         "repetitions": plan.repetitions,
         "pin": plan.pin,
+        "seed": plan.seed,
         "groups": {group.name: _group(group, results, verdicts) for group, results, verdicts in measured},
     }
     path.parent.mkdir(parents=True, exist_ok=True)

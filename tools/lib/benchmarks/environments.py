@@ -26,6 +26,7 @@ REQUIREMENTS = {
     "django": ("django>=5.2", "psycopg[binary]>=3.2"),
     "spirit": ("django-spirit[huey]==0.14.3", "psycopg[binary]>=3.2"),
     "servers": ("procrastinate>=3.10", "psycopg[binary]>=3.2", "boto3", "pytest"),
+    "calls": ("grpcio>=1.60", "protobuf>=5", "psycopg[binary]>=3.2", "boto3", "pytest"),
     "locks": ("msgpack>=1.1",),
     "replicas": ("grpcio>=1.60", "numpy>=1.26", "msgpack>=1.1", "cryptography>=44"),
 }

@@ -47,6 +47,8 @@ class Plan:
     etcd: str | None = None
     system_etcd: str | None = None
     names: int = 10_000  # the number of entries in the replicated store for listing, rebuild and restore
+    seed: int = 0  # for the sizes of the group `calls`
+    rows: tuple[str, ...] = ()  # the calls, inputs or rows of that group to run; all if it is empty
     build: Path | None = None  # a directory whose `laila` package is measured instead of this checkout's
 
     def settings(self) -> dict[str, str]:
@@ -102,3 +104,4 @@ class Group:
     do: Callable[[Plan, tuple[str, ...], str], dict[str, Any]]
     by_default: bool = True  # whether it runs if no group is named
     on_request: tuple[str, ...] = ()  # workloads that run only if `--works` names them
+    ranking: Callable[[Plan, Results], Iterator[str]] | None = None  # lines that follow its tables

@@ -6,16 +6,18 @@ from collections.abc import Iterator
 
 from . import older_build
 from .bars import Bar, Verdict
-from .group import Group, Table
+from .group import Group, Plan, Table
 from .results import Results
 
 
-def report(group: Group, results: Results, verdicts: list[Verdict]) -> str:
+def report(group: Group, plan: Plan, results: Results, verdicts: list[Verdict]) -> str:
     """Return the full report as a string."""
     lines = [f"== {group.name} ==", ""]
     for work in results.works:
         for table in group.tables[work]:
             lines += _section(group, results, table)
+    if group.ranking is not None:
+        lines += group.ranking(plan, results)
     lines += [group.note, ""]
     lines += _bars(group, verdicts)
     lines += [*results.remarks, *(f"failed: {failure}" for failure in results.failures)]
