@@ -34,6 +34,7 @@ pytest_plugins = ["tests.support.applications", "tests.support.mounts", "tests.s
 if Path("/proc/self").exists():  # psutil does not work in the imitation of macOS
     pytest_plugins += ["tests.support.leaks", "tests.support.stalls"]
 pytest.register_assert_rewrite(
+    "tests.entries.prefix_conformance",
     "tests.locks.lock_conformance",
     "tests.locks.served",
     "tests.pools.durable_conformance",

@@ -39,6 +39,7 @@ from laila.pools.entries import (
     constant,
     packed_payload,
     payload,
+    record_header,
     with_bytes_payload,
     with_packed_payload,
 )
@@ -234,15 +235,22 @@ def _peer(arguments: argparse.Namespace) -> Iterator[Any]:
         yield peer.at(arguments.at) if arguments.at else peer
 
 
-def _finish(call: LinkFuture, timeout: float) -> Any:
-    """Return the result of a call. It may take longer than `timeout` while it makes progress."""
+def _await(call: Any, timeout: float) -> None:
+    """Wait until a call has ended. It may take longer than `timeout` while it makes progress."""
     while True:
         before = call.progress, call.progressed_at
         try:
-            return call.wait(timeout)
+            call.finish(timeout)
         except DeadlineExceeded:
-            if call.done or before == (call.progress, call.progressed_at):
+            if before == (call.progress, call.progressed_at):
                 raise
+        else:
+            return
+
+
+def _finish(call: LinkFuture, timeout: float) -> Any:
+    _await(call, timeout)
+    return call.result
 
 
 def _selection(arguments: argparse.Namespace) -> dict[str, Any]:
@@ -283,13 +291,20 @@ def memorize(arguments: argparse.Namespace) -> None:
     """examples:
   laila remember f69bf63a-dc0f-5a54-a7bc-92438d0f83df --pool durable
   laila remember --nickname answer --at node3
+  laila remember --prefix config/ --json
   laila remember --nickname photo --bytes > photo.jpg""",
     option("[ID]", "the entry's id"),
     _NICKNAME,
+    option(
+        "--prefix PREFIX", "print a line for each entry whose nickname begins with this: its name and value"
+    ),
     option("--bytes", "write a bytes or string value unchanged, without a newline"),
     *_COMMON,
 )
 def remember(arguments: argparse.Namespace) -> None:
+    if arguments.prefix is not None:
+        _remember_prefix(arguments)
+        return
     with values_on_disk():
         with _peer(arguments) as peer:
             answer = _finish(peer.remember(**_selection(arguments)), arguments.timeout)
@@ -302,6 +317,36 @@ def remember(arguments: argparse.Namespace) -> None:
             _write_raw(value)
         else:
             print_result(arguments, {"value": plain(value), "type": type(value).__name__}, readable(value))
+
+
+def _remember_prefix(arguments: argparse.Namespace) -> None:
+    """Print the entries as they arrive, so that any number of them fits into memory."""
+    from laila.entries import prefix_calls  # the other calls do not need it
+
+    if arguments.id or arguments.nickname or arguments.bytes:
+        raise BadConfig("--prefix prints several entries; leave out the id, --nickname and --bytes")
+    opening = '{"entries": ['
+    count = 0
+
+    def print_entries(records: dict[str, Encoded]) -> None:
+        nonlocal count
+        for key, record in records.items():
+            _require_memory(record)
+            nickname = record_header(record).nickname
+            value = _decoded(record)
+            if arguments.json:
+                entry = {"id": key, "nickname": nickname, "value": plain(value), "type": type(value).__name__}
+                sys.stdout.write((", " if count else opening) + json.dumps(entry))
+            else:
+                print(formatting.plain(nickname or key), json.dumps(plain(value)), sep="\t")
+            count += 1
+
+    request = prefix_calls.first_request(arguments.prefix, None, None, values=True)
+    with values_on_disk(), _peer(arguments) as peer:
+        for call in prefix_calls.reading((peer, arguments.pool), request, print_entries):
+            _await(call, arguments.timeout)
+    if arguments.json:
+        print(f'{"" if count else opening}], "count": {count}}}')
 
 
 def _print_in_pieces(arguments: argparse.Namespace, record: Encoded) -> bool:
@@ -370,12 +415,17 @@ def _not_raw(kind: str) -> BadConfig:
     "Remove entries from a pool.\n" + _ADDRESS_HELP,
     """examples:
   laila forget f69bf63a-dc0f-5a54-a7bc-92438d0f83df
-  laila forget --nickname answer""",
+  laila forget --nickname answer
+  laila forget --prefix run-7/""",
     option("[ID...]", "the entry's id"),
     _NICKNAME,
+    option("--prefix PREFIX", "remove all entries whose nicknames begin with this, and print their number"),
     *_COMMON,
 )
 def forget(arguments: argparse.Namespace) -> None:
+    if arguments.prefix is not None:
+        _forget_prefix(arguments)
+        return
     selection = _selection(arguments)
     with _peer(arguments) as peer:
         peer.forget(**selection).wait(arguments.timeout)
@@ -384,17 +434,31 @@ def forget(arguments: argparse.Namespace) -> None:
         show({"forgotten": ids, "pool": arguments.pool})
 
 
+def _forget_prefix(arguments: argparse.Namespace) -> None:
+    if arguments.id or arguments.nickname:
+        raise BadConfig("specify the entries either by their ids, with --nickname, or with --prefix")
+    if not arguments.prefix:  # as from a variable that is not set
+        raise BadConfig("an empty --prefix would remove every entry; give a longer one")
+    with _peer(arguments) as peer:
+        count = _finish(peer.forget(prefix=arguments.prefix, pool=arguments.pool), arguments.timeout)
+    result = {"count": count, "prefix": arguments.prefix, "pool": arguments.pool}
+    print_result(arguments, result, f"entries removed: {count}")
+
+
 @command(
     "List the entries in a pool, with their nicknames, sizes and times.\n" + _ADDRESS_HELP,
     "examples:\n  laila ls\n  laila ls run-7/ --pool durable --at node3 --json\n  laila ls --ids",
     option("[PREFIX]", "list only the entries whose nicknames begin with this"),
     option("--ids", "print only the ids; without a prefix, this is much faster for a large pool"),
+    option("--limit N", "list at most this many entries"),
+    option("--after NAME", "begin after this nickname, such as the last of the previous page"),
     *_COMMON,
 )
 def ls(arguments: argparse.Namespace) -> None:
     prefix = arguments.prefix or (None if arguments.ids else "")
     with _peer(arguments) as peer:
-        keys = peer.keys(arguments.pool, prefix=prefix).wait(arguments.timeout)
+        listing = peer.keys(arguments.pool, prefix=prefix, limit=arguments.limit, after=arguments.after)
+        keys = _finish(listing, arguments.timeout)
     if arguments.json:
         result = {"pool": arguments.pool, "count": len(keys), "ids": keys}
         show(result if arguments.ids else {**result, "entries": list(map(_details, keys))})

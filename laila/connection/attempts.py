@@ -13,9 +13,11 @@ from laila.entries.pool_operations import perform
 from laila.entries.requests import request_of, versioned_request_of
 from laila.entries.versioned_calls import VersionedFuture
 from laila.entries.versioned_operations import PREFIX, VersionedOperation, perform_versioned
+from laila.errors import BadValue, Corrupt
 from laila.net.transport.link import Link
-from laila.net.wire.messages import MEMORIZE, REMEMBER, pack_call
+from laila.net.wire.messages import MEMORIZE, REMEMBER, Opcode, pack_call
 from laila.pools.base import Pool
+from laila.pools.operations import fetch_small
 from laila.system.memory.buffers import writable
 
 _LINK_MARGIN = 1.0
@@ -33,17 +35,30 @@ def run_on(pool: Pool, name: str, call: Call) -> Any:
     return writable(value, shared=False) if future.op is REMEMBER else value
 
 
-def may_join_group(call: Call) -> bool:
-    """Whether a call stores one small entry, and so can share a commit with others."""
+def group_of(pool: Pool, call: Call) -> Opcode | None:
+    """Return the operation of a call on one entry that can share a commit or a read with others, and else None."""
     future = call.future
-    if future.op is not MEMORIZE or call.arguments is None or future.at_risk or call.must_run_alone:
-        return False
-    return len(future.ids) == 1 and call.arguments[1][0].nbytes <= MAX_GROUPED_BYTES
+    if call.arguments is None or len(future.ids) != 1 or future.at_risk or call.must_run_alone:
+        return None
+    if future.op is MEMORIZE and pool.commits_groups and call.arguments[1][0].nbytes <= MAX_GROUPED_BYTES:
+        return MEMORIZE
+    return REMEMBER if future.op is REMEMBER and pool.transactional else None
 
 
-def store_together(pool: Pool, calls: list[Call]) -> set[str]:
-    """Return the ids of the calls that one commit has stored. Each of the others must be run alone."""
-    return pool._put_group([(call.future.ids[0], call.arguments[1][0]) for call in calls])
+def run_together(pool: Pool, calls: list[Call]) -> dict[Call, Any]:
+    """Return the values for the calls of a group that one request has answered. The others must be run alone."""
+    if calls[0].writes:
+        stored = pool._put_group([(call.future.ids[0], call.arguments[1][0]) for call in calls])
+        return {call: 1 for call in calls if call.future.ids[0] in stored}
+    try:
+        found = fetch_small(pool, [call.future.ids[0] for call in calls])
+    except (BadValue, Corrupt):  # each call gets its own error
+        return {}
+    return {
+        call: writable([found[call.future.ids[0]]], shared=True)
+        for call in calls
+        if call.future.ids[0] in found
+    }
 
 
 def start_waiting(

@@ -5,11 +5,12 @@ from __future__ import annotations
 import threading
 from collections.abc import Iterable, Iterator
 from enum import Enum, auto
+from itertools import chain
 from typing import TYPE_CHECKING, Any, Protocol
 
 from laila.entries.call_future import CallFuture
 from laila.entries.versioned_calls import VersionedFuture
-from laila.entries.versioned_operations import PREFIX
+from laila.entries.versioned_operations import FORGET_PREFIX
 from laila.errors import LailaError
 from laila.net.futures import Future
 from laila.net.wire.messages import KEYS, MEMORIZE, WRITES
@@ -72,6 +73,7 @@ class Call:
         "followers",
         "future",
         "has_own_timeout",
+        "is_barrier",
         "is_cancelled",
         "is_wait",
         "link",
@@ -94,7 +96,12 @@ class Call:
         self.deadline = deadline
         self.has_own_timeout = has_own_timeout
         self.writes = future.op in WRITES
-        self.is_wait = isinstance(future, VersionedFuture) and future.long_poll
+        self.is_wait = False
+        self.is_barrier = False
+        """Whether it writes to entries that it does not name, so that it keeps its order with every other call."""
+        if isinstance(future, VersionedFuture):
+            self.is_wait = future.long_poll
+            self.is_barrier = future.request.do == FORGET_PREFIX
         self.thread = threading.get_ident()
         self.claim: Any = new_mutex()
         self.stage = Stage.NEW
@@ -121,7 +128,7 @@ class Call:
             if not isinstance(future, VersionedFuture):
                 self._keys = frozenset(resolve_ids(future.ids, nicknames=future.op is not MEMORIZE))
             else:
-                self._keys = frozenset(() if future.request.do == PREFIX else future.request.ids)
+                self._keys = frozenset(future.request.ids)
         return self._keys
 
     @property
@@ -152,7 +159,9 @@ class Call:
     def must_follow(self, earlier: Call) -> bool:
         if earlier.is_wait or not (self.writes or earlier.writes):
             return False
-        return self.future.op is KEYS or not self.keys.isdisjoint(earlier.keys)
+        if self.future.op is KEYS or self.is_barrier or earlier.is_barrier:
+            return True
+        return not self.keys.isdisjoint(earlier.keys)
 
     def drive(self, future: Future, deadline: float | None) -> None:
         self._owner.wait_for(self, deadline)
@@ -176,13 +185,12 @@ class EntryOrder:
         self._last_write: dict[str, Call] = {}
         self._reads: dict[str, set[Call]] = {}
         """Those that have entered since the last write."""
+        self._barrier: Call | None = None
 
     def delays(self, call: Call) -> bool:
         if not self._writes and not self._reads:
             return False
-        earlier: list[Call] = []
-        if call.future.op is KEYS:
-            earlier += self._writes
+        earlier = list(self._before_all(call))
         for key in call.keys:
             if (write := self._last_write.get(key)) is not None:
                 earlier.append(write)
@@ -193,9 +201,10 @@ class EntryOrder:
 
     def enter(self, call: Call) -> Iterable[Call]:
         """Add a call, and return those that it must not overtake. Nothing waits for a long poll."""
-        if call.future.op is KEYS:
-            return self._writes
         before = {self._last_write[key] for key in call.keys if key in self._last_write}
+        before.update(self._before_all(call))
+        if call.is_barrier:
+            self._barrier = call
         if call.writes:
             self._writes.add(call)
             for key in call.keys:
@@ -206,7 +215,18 @@ class EntryOrder:
                 self._reads.setdefault(key, set()).add(call)
         return before
 
+    def _before_all(self, call: Call) -> Iterable[Call]:
+        """Return the calls that one must follow, whichever entries they name. Any thread may ask."""
+        if call.is_barrier:
+            return [*list(self._writes), *chain.from_iterable(map(list, list(self._reads.values())))]
+        if call.future.op is KEYS:
+            return list(self._writes)
+        barrier = self._barrier
+        return () if barrier is None else (barrier,)
+
     def leave(self, call: Call) -> None:
+        if self._barrier is call:
+            self._barrier = None
         self._writes.discard(call)
         for key in call.keys:
             if self._last_write.get(key) is call:

@@ -65,6 +65,8 @@ _CROWD = 3
 """With more unfinished calls than this, small writes are committed together."""
 _MAX_GROUPS = 2
 """The most group commits at once. The writes that come meanwhile form the next one."""
+_MAX_READ_GROUP = 500
+"""The most reads that share a request."""
 
 _NEW = Stage.NEW  # looking up members of an enum is slow
 _WITH_CALLER = Stage.WITH_CALLER
@@ -203,7 +205,7 @@ class Dispatcher:
         if not call.writes or len(self._new) + len(self._calls) <= _CROWD:
             return False
         pool = self.route.pool()
-        return pool is not None and pool.commits_groups and attempts.may_join_group(call)
+        return pool is not None and attempts.group_of(pool, call) is not None
 
     def _run_in_caller(self, call: Call) -> None:
         future = call.future
@@ -434,7 +436,7 @@ class Dispatcher:
             is_routed = pool is not None or link is not None
             if pool is not None and not call.is_wait:
                 # A call that pauses keeps its worker, so a server that is down gets only a few attempts at a time.
-                is_groupable = pool.commits_groups and attempts.may_join_group(call)
+                is_groupable = call.writes and attempts.group_of(pool, call) is not None
                 if self._busy_workers + len(self._pausing) >= WORKERS or (
                     is_groupable and self._groups >= _MAX_GROUPS
                 ):
@@ -495,9 +497,11 @@ class Dispatcher:
             attempts.start_waiting(pool, self.route.name, call, self._readers, _watched)
             return
         calls = [call]
-        is_group = pool.commits_groups and attempts.may_join_group(call)
-        if is_group:
-            while self._ready and len(calls) < MAX_GROUP and attempts.may_join_group(self._ready[0]):
+        group = attempts.group_of(pool, call)
+        is_group = group is not None and call.writes
+        if group is not None:
+            size = MAX_GROUP if call.writes else _MAX_READ_GROUP
+            while self._ready and len(calls) < size and attempts.group_of(pool, self._ready[0]) is group:
                 if not (other := self._ready.popleft()).future.done:
                     calls.append(other)
         for one in calls:
@@ -511,14 +515,13 @@ class Dispatcher:
             self._run_in_worker(pool, calls, is_group)
 
     def _run_in_worker(self, pool: Pool, calls: list[Call], is_group: bool) -> None:
-        """Run one attempt, or a group commit. This is the only step that a worker takes."""
+        """Run one attempt, or a group of them. This is the only step that a worker takes."""
         first = calls[0]
         failure = None
         answers: dict[Call, Any] = {}
         try:
             if len(calls) > 1:
-                stored = _watched(first, partial(attempts.store_together, pool, calls))
-                answers = {call: 1 for call in calls if call.future.ids[0] in stored}
+                answers = _watched(first, partial(attempts.run_together, pool, calls))
             elif not first.future.done:
                 answers[first] = _watched(first, partial(attempts.run_on, pool, self.route.name, first))
         except Exception as error:  # the waiting caller gets the error

@@ -7,7 +7,7 @@ holder may change. A copy for a later `wait()` would slow down every large `reme
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 from laila.codec import Buffer, Encoded
 from laila.errors import EntryNotFound, ProtocolError
@@ -25,7 +25,7 @@ from laila.net.wire.messages import (
 )
 from laila.pools.entries import Entry, entry_without_payload, lends_buffers, payload, require_content
 from laila.pools.ids import split_reference
-from laila.pools.listing import is_row, listing
+from laila.pools.listing import listing, rows_from_wire
 from laila.system.memory import buffers
 
 
@@ -173,18 +173,20 @@ class CopyFuture(CallFuture):
         return iter(self.data if self.plural else [self.data])
 
 
+class _Unchecked(NamedTuple):
+    rows: object
+
+
 class ListingFuture(CallFuture):
     """The future of `keys` with a prefix."""
 
     __slots__ = ()
 
     def read(self, envelope: bytes, buffers: tuple[Buffer, ...]) -> Any:
-        return unpack(envelope)  # checked in the caller's thread, because a long listing takes a while
+        return _Unchecked(unpack(envelope))  # a long listing takes a while, so the caller's thread checks it
 
     def _to_data(self, value: Any) -> Any:
-        if type(value) is not list or not all(map(is_row, value)):
-            raise ProtocolError("the other side's answer to keys has no valid details")
-        return listing(value)
+        return listing(rows_from_wire(value.rows) if isinstance(value, _Unchecked) else value)
 
 
 def _is_valid_answer(op: Opcode, value: Any, count: int) -> bool:

@@ -20,6 +20,7 @@ from laila.entries.call_future import CallFuture, CopyFuture, ListingFuture
 from laila.entries.pool_operations import copies
 from laila.entries.versioned_calls import (
     NOT_GIVEN,
+    Default,
     NotGiven,
     Steps,
     VersionedFuture,
@@ -31,7 +32,14 @@ from laila.entries.versioned_calls import (
     watching,
     watching_async,
 )
-from laila.entries.versioned_operations import NEXT, READ, WAIT, VersionedRequest, check_version
+from laila.entries.versioned_operations import (
+    FORGET_PREFIX,
+    NEXT,
+    READ,
+    WAIT,
+    VersionedRequest,
+    check_version,
+)
 from laila.errors import BadValue, DeadlineExceeded, LailaError, UnsupportedType
 from laila.net.futures import Future, collect
 from laila.net.wire.messages import (
@@ -55,6 +63,7 @@ from laila.pools.ids import (
 )
 from laila.pools.listing import check_prefix
 from laila.pools.manifest_index import inner_key, list_record, manifest_reference
+from laila.pools.prefixes import check_removable
 from laila.system.display.prompt import HtmlRepr
 
 if TYPE_CHECKING:
@@ -184,6 +193,9 @@ class MemoryApi(HtmlRepr, ABC):
         pool_nickname: str | None = None,
         persist: bool = False,
         versioned: bool = False,
+        prefix: str | None = None,
+        limit: int | None = None,
+        after: str | Entry | None = None,
         **others: Unpack[TargetAliases],
     ) -> CallFuture:
         """Fetch entries from a pool.
@@ -208,11 +220,20 @@ class MemoryApi(HtmlRepr, ABC):
             pool_nickname: An alias for `pool`.
             persist: Also store the entries in this process's default pool.
             versioned: Fetch a single entry together with its `version`, for `memorize(…, if_version=…)`.
+            prefix: Fetch the list of all entries whose nicknames begin with this, in the order of `keys`. They are
+                read in pages, and others may write between two of those.
+            limit: With `prefix`, fetch at most this many entries.
+            after: With `prefix`, begin after this entry, or after this nickname.
 
         Returns:
             A future whose `.data` is the payload, or the list of payloads; `.wait()` and `await` give the entries. It
             may raise EntryNotFound, UnknownPool, AccessDenied, Corrupt, PeerLost or DeadlineExceeded.
         """
+        if prefix is not None or limit is not None or after is not None:
+            is_named = bool(args) or any(one is not None for one in (entry_ids, nickname, evolution))
+            _require_only_prefix("remember", prefix, is_named or persist or versioned)
+            place = self._resolve_target(pool, policy, pool_nickname, others)
+            return self._start_pages(place, prefix, after, limit, values=True)
         if versioned:
             ids, plural = _ids(args, entry_ids, nickname, evolution, "remember", whole=False)
             if plural or persist:
@@ -252,6 +273,7 @@ class MemoryApi(HtmlRepr, ABC):
         evolution: int | None = None,
         missing_ok: bool = False,
         if_version: str | Sequence[str] | NotGiven = NOT_GIVEN,
+        prefix: str | None = None,
         **target: Unpack[Target],
     ) -> CallFuture:
         """Remove entries: a variable with its history, and a manifest with the entries that no other manifest has.
@@ -271,6 +293,8 @@ class MemoryApi(HtmlRepr, ABC):
             missing_ok: Ignore entries that do not exist.
             if_version: Remove the entry only if it still has this `Entry.version`. For a list of entries, a list of
                 versions.
+            prefix: Remove all entries whose nicknames begin with this, which must not be empty. That is done in
+                batches, so after an error some may be gone; repeat the call.
             **target: `pool` and `policy`, as for `remember`.
 
         Returns:
@@ -280,6 +304,15 @@ class MemoryApi(HtmlRepr, ABC):
             takes a condition on a manifest or on several entries, which it removes in one transaction.
         """
         node, store = self._target(target)
+        if prefix is not None:
+            from laila.entries.prefix_calls import RemovalFuture  # most programs do not need it
+
+            is_named = bool(args) or any(one is not None for one in (entry_ids, nickname, evolution))
+            _require_only_prefix("forget", prefix, is_named or if_version is not NOT_GIVEN)
+            check_removable(prefix)
+            removal = node._send(store, None, VersionedRequest(FORGET_PREFIX, str(prefix)), RemovalFuture)
+            collect(removal)
+            return removal
         if not isinstance(if_version, NotGiven):
             request = _conditional_forget(args, entry_ids, nickname, evolution, if_version, missing_ok)
             return self._start_versioned(request, None, (node, store))
@@ -303,7 +336,15 @@ class MemoryApi(HtmlRepr, ABC):
         future = _future(EXISTS, args, entry_ids, nickname, evolution)
         return node._start(future, store, future.ids)
 
-    def keys(self, pool: Pool | str | None = None, *, prefix: str | None = None, **target: Any) -> CallFuture:
+    def keys(
+        self,
+        pool: Pool | str | None = None,
+        *,
+        prefix: str | None = None,
+        limit: int | None = None,
+        after: str | Entry | None = None,
+        **target: Any,
+    ) -> CallFuture:
         """List the entries in a pool: only their ids, or with `prefix` also their nicknames, sizes and times.
 
         Example:
@@ -315,14 +356,20 @@ class MemoryApi(HtmlRepr, ABC):
         Args:
             pool: The pool's nickname or id, or a local pool object. The default is the pool "alpha".
             prefix: List the entries whose nicknames begin with this; "" lists all. An entry without a nickname matches
-                by its id, unless that is random. The beginning of every entry in the pool is read.
+                by its id, unless that is random.
+            limit: List at most this many entries. Fewer mean that the listing has ended.
+            after: Begin after this key, which is the last of the previous page, or after this nickname.
             **target: `policy`, as for `remember`.
 
         Returns:
-            A future whose `.data` is the sorted list of ids. With `prefix`, each id is a `laila.pools.EntryKey`, and
-            the list is sorted by nickname and prints as a table.
+            A future whose `.data` is the sorted list of ids. With `prefix`, `limit` or `after`, each id is a
+            `laila.pools.EntryKey`, and the list is sorted by nickname and prints as a table.
         """
         node, store = self._target({"pool": pool, **target})
+        if limit is not None or after is not None:
+            return self._start_pages(
+                (node, store), "" if prefix is None else prefix, after, limit, values=False
+            )
         if prefix is None:
             return node._start(CallFuture(KEYS, (), True), store, None)
         check_prefix(prefix)
@@ -334,6 +381,7 @@ class MemoryApi(HtmlRepr, ABC):
         function: Callable[[Any], Any],
         *,
         default: Any = NOT_GIVEN,
+        ttl: float | None = None,
         timeout: float | NotGiven | None = NOT_GIVEN,
         **target: Unpack[Target],
     ) -> Entry:
@@ -352,6 +400,8 @@ class MemoryApi(HtmlRepr, ABC):
             function: Takes a copy of the current value, and returns the new one. If it raises, nothing is stored.
             default: The value that `function` gets if there is no entry. The result is then stored as a variable
                 without a history.
+            ttl: The seconds after its last write at which an entry that is created from `default` expires. One that
+                exists keeps its own.
             timeout: The seconds after which no further attempt begins: by default 60, and with None no limit. On a
                 connection, a number also takes the place of the connection's own timeout in an outage.
             **target: `pool` and `policy`, as for `remember`.
@@ -368,7 +418,7 @@ class MemoryApi(HtmlRepr, ABC):
             UnsupportedType: The result cannot be encoded, or would lose stored fields that this program's class lacks.
             BadValue: The pool cannot make conditional writes.
         """
-        return run(self._updating(key, function, default, timeout, target))
+        return run(self._updating(key, function, default, ttl, timeout, target))
 
     async def update_async(
         self,
@@ -376,11 +426,12 @@ class MemoryApi(HtmlRepr, ABC):
         function: Callable[[Any], Any],
         *,
         default: Any = NOT_GIVEN,
+        ttl: float | None = None,
         timeout: float | NotGiven | None = NOT_GIVEN,
         **target: Unpack[Target],
     ) -> Entry:
         """Update an entry as `update` does, in asyncio or trio. `function` is not async, and runs in this task."""
-        return await run_async(self._updating(key, function, default, timeout, target))
+        return await run_async(self._updating(key, function, default, ttl, timeout, target))
 
     def wait_for(
         self,
@@ -501,6 +552,7 @@ class MemoryApi(HtmlRepr, ABC):
         key: str | Entry,
         function: Callable[[Any], Any],
         default: Any,
+        ttl: float | None,
         timeout: float | NotGiven | None,
         target: Any,
     ) -> Steps[Entry]:
@@ -511,7 +563,8 @@ class MemoryApi(HtmlRepr, ABC):
         node = node._pinned()
         place = id(node), pool if isinstance(pool, str) else id(pool)
         send = partial(node._send, pool, None)
-        return updating(send, place, key if isinstance(key, Entry) else reference, function, default, timeout)
+        named = key if isinstance(key, Entry) else reference
+        return updating(send, place, named, function, Default(default, ttl), timeout)
 
     def _watching(
         self,
@@ -562,6 +615,18 @@ class MemoryApi(HtmlRepr, ABC):
         return partial(
             waiting, partial(node._pinned()._send, pool, nickname), do, request.key, timeout=timeout
         )
+
+    @staticmethod
+    def _start_pages(
+        place: Location, prefix: object, after: object, limit: object, *, values: bool
+    ) -> CallFuture:
+        from laila.entries import prefix_calls  # most programs do not need it
+
+        request = prefix_calls.first_request(prefix, after, limit, values=values)
+        start = prefix_calls.read_pages if values else prefix_calls.list_pages
+        future = start((place[0]._pinned(), place[1]), request)
+        collect(future)
+        return future
 
     @staticmethod
     def _start_versioned(
@@ -763,6 +828,17 @@ def _conditional_forget(
         raise BadValue("a condition on a list needs distinct entries, and if_version= one version for each")
     references = _ids((given,), None, None, None, "forget", whole=True)[0]
     return VersionedRequest.forget(dict(zip(names, versions, strict=True)), references, bool(missing_ok))
+
+
+def _require_only_prefix(verb: str, prefix: object, has_others: bool) -> None:
+    if prefix is None:
+        raise BadValue(f'{verb} takes limit= and after= only with prefix=, which may be ""')
+    check_prefix(prefix)
+    check_key(str(prefix))
+    if has_others:
+        raise BadValue(
+            f"{verb} takes either prefix= or entries; with a prefix, leave out the options for entries"
+        )
 
 
 def _one_key(key: object, nickname: object, verb: str) -> str:

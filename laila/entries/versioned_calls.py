@@ -18,7 +18,7 @@ from collections.abc import AsyncIterator, Callable, Generator, Hashable, Iterat
 from contextlib import closing
 from enum import Enum
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 from laila.codec import Buffer
 from laila.entries.call_future import CallFuture
@@ -46,7 +46,7 @@ from laila.net.futures import Future
 from laila.net.long_poll import MAX_HOLD, LongPoll
 from laila.net.wire.messages import REMEMBER, unpack
 from laila.pools.backend import is_transient
-from laila.pools.entries import Entry, removal, variable
+from laila.pools.entries import Entry, check_ttl, removal, variable
 from laila.pools.ids import resolve_global_id, without_scope
 from laila.pools.operations import outcome_unknown
 from laila.system.runtime.exits import is_left_at_exit
@@ -76,6 +76,21 @@ class NotGiven(Enum):
 
 
 NOT_GIVEN = NotGiven.NOT_GIVEN
+
+
+class Default(NamedTuple):
+    """What an `update` begins with if there is no entry."""
+
+    data: Any
+    ttl: float | None
+
+    def check(self) -> None:
+        """Raise BadValue now, rather than on the day when the entry is missing."""
+        if self.ttl is None:
+            return
+        if self.data is NOT_GIVEN:
+            raise BadValue("ttl= is for an entry that update creates, so it needs default= too")
+        check_ttl(self.ttl)
 
 
 class VersionedFuture(CallFuture):
@@ -260,7 +275,7 @@ def updating(
     place: Hashable,
     named: str | Entry,
     function: Callable[[Any], Any],
-    default: Any,
+    default: Default,
     timeout: float | NotGiven | None,
 ) -> Steps[Entry]:
     """The steps of `update` in the pool that `place` stands for."""
@@ -268,6 +283,7 @@ def updating(
         raise BadValue(
             "update takes an id or a nickname, and then a function from the old value to the new one"
         )
+    default.check()
     seconds = _UPDATE_TIMEOUT if isinstance(timeout, NotGiven) else timeout
     deadline = deadline_of(seconds)
     if timeout is not NOT_GIVEN and deadline < math.inf:
@@ -289,7 +305,12 @@ def _send_until(send: Send, deadline: float, request: VersionedRequest) -> Versi
 
 
 def _attempting(
-    send: Send, key: str, named: str | Entry, function: Callable[[Any], Any], default: Any, deadline: float
+    send: Send,
+    key: str,
+    named: str | Entry,
+    function: Callable[[Any], Any],
+    default: Default,
+    deadline: float,
 ) -> Steps[Entry | None]:
     """Only ConditionFailed leads to another attempt: it proves that nothing was stored. None follows the last one."""
     from laila.system.runtime.jitter import jitter  # `import laila` does not need `random`
@@ -299,9 +320,10 @@ def _attempting(
         started = time.monotonic()
         patience = min(max(0.0, deadline - started), _MAX_TURN_WAIT)
         yield (read := _unlogged(send(VersionedRequest(READ, key, seconds=patience))))
-        if isinstance(read.exception, EntryNotFound) and default is not NOT_GIVEN:
+        if isinstance(read.exception, EntryNotFound) and default.data is not NOT_GIVEN:
             # Through an entry, so that a function that changes its argument gets a fresh default in each attempt.
-            entry = _first(named, function(variable(default, history=False)._writable_data()))
+            data = function(variable(default.data, history=False)._writable_data())
+            entry = _first(named, data, default.ttl)
             request = VersionedRequest.write({entry.global_id: None}, [(entry.global_id, entry.record)])
         else:
             old: Entry = read.result
@@ -325,7 +347,7 @@ def _unlogged(step: VersionedFuture) -> VersionedFuture:
     return step
 
 
-def _first(named: str | Entry, data: Any) -> Entry:
+def _first(named: str | Entry, data: Any, ttl: float | None) -> Entry:
     """Return a new variable that `remember` finds by this id, nickname or entry."""
     if isinstance(named, Entry):
         global_id = named.global_id
@@ -334,7 +356,7 @@ def _first(named: str | Entry, data: Any) -> Entry:
         global_id = resolve_global_id(named)
         name = without_scope(named)
         nickname = None if name == global_id else name
-    return variable(data, nickname=nickname, global_id=global_id, history=False)
+    return variable(data, nickname=nickname, global_id=global_id, history=False, ttl=ttl)
 
 
 def _pause(seconds: float) -> Future:

@@ -31,10 +31,11 @@ from laila.net.wire.messages import (
     refuse_unknown_fields,
     split_records,
 )
-from laila.pools.backend import Transactional
+from laila.pools.backend import START, Page, Position, Transactional, check_key
 from laila.pools.entries import Entry
 from laila.pools.ids import resolve_global_id, resolve_ids, split_reference
 from laila.pools.operations import forget_if, outcome_unknown, require_found, store_if
+from laila.pools.prefixes import forget_prefix, read_page
 from laila.system.memory.buffers import MemoryReservation
 
 if TYPE_CHECKING:
@@ -50,7 +51,11 @@ NEXT = "next"
 PREFIX = "prefix"
 """Waits for the changes of all entries whose names begin with the request's key; see prefix_watch.py."""
 FORGET = "forget"
+LIST = "list"
+"""Reads a page of the entries whose names begin with the request's key; see prefix_calls.py."""
+FORGET_PREFIX = "forget_prefix"
 WAITS = (WAIT, NEXT, PREFIX)
+_OPCODES = {WRITE: Opcode.MEMORIZE, FORGET: Opcode.FORGET, FORGET_PREFIX: Opcode.FORGET, LIST: Opcode.KEYS}
 MAX_VERSION_LENGTH = 1024
 MAX_CURSOR = 1 << 18
 _FIELDS = frozenset(
@@ -66,6 +71,8 @@ _FIELDS = frozenset(
         "missing_ok",
         "cursor",
         "values",
+        "after",
+        "limit",
     )
 )
 
@@ -87,6 +94,8 @@ class VersionedRequest(NamedTuple):
     missing_ok: bool = False
     cursor: bytes = b""
     values: bool = True
+    after: Position = START
+    limit: int | None = None
 
     @classmethod
     def write(
@@ -103,11 +112,18 @@ class VersionedRequest(NamedTuple):
 
     @property
     def writes(self) -> bool:
-        return self.do in (WRITE, FORGET)
+        return self.do in (WRITE, FORGET, FORGET_PREFIX)
+
+    @property
+    def has_prefix(self) -> bool:
+        """Whether `key` is the beginning of names."""
+        return self.do in (PREFIX, LIST, FORGET_PREFIX)
 
     @property
     def ids(self) -> Sequence[str]:
         """The ids of the entries whose earlier calls this one must not overtake."""
+        if self.has_prefix:
+            return ()
         if self.do == WRITE:
             return resolve_ids([key for key, _ in self.items], nicknames=False)
         return resolve_ids(self.references or [self.key], nicknames=True)
@@ -119,6 +135,10 @@ class VersionedRequest(NamedTuple):
 
     def to_wire(self, pool: str | None) -> tuple[dict[str, Any], Sequence[Buffer]]:
         fields: dict[str, Any] = {"do": self.do, "pool": pool}
+        if self.do == LIST:
+            return {**fields, "key": self.key, "after": list(self.after), "limit": self.limit}, ()
+        if self.do == FORGET_PREFIX:
+            return {**fields, "key": self.key}, ()
         if self.do == FORGET:
             fields |= {"conditions": dict(self.conditions), "keys": list(self.references)}
             return {**fields, "missing_ok": self.missing_ok}, ()
@@ -151,6 +171,18 @@ class VersionedRequest(NamedTuple):
                     request = cls(do, key, version, min(seconds, MAX_HOLD), cursor=cursor, values=values)
                     return request.checked(), pool
             case {
+                "do": "list",
+                "pool": None | str() as pool,
+                "key": str(key),
+                "after": [str(name), str(last)],
+                "limit": None | int() as limit,
+            } if (limit is None or limit > 0) and not buffers:
+                check_key(name)
+                check_key(last)
+                return cls(LIST, key, after=Position(name, last), limit=limit, values=False), pool
+            case {"do": "forget_prefix", "pool": None | str() as pool, "key": str(key)} if not buffers:
+                return cls(FORGET_PREFIX, key), pool
+            case {
                 "do": "forget",
                 "pool": None | str() as pool,
                 "conditions": dict(conditions),
@@ -176,7 +208,7 @@ class VersionedRequest(NamedTuple):
     def checked(self) -> VersionedRequest:
         """Return this request. Raises BadValue if its key or version cannot be used."""
         for key, version in (self.conditions or {self.key: self.version}).items():
-            if self.do != PREFIX and (selector := split_reference(key)[1]):
+            if not self.has_prefix and (selector := split_reference(key)[1]):
                 raise BadValue(f"this call works on the latest version of an entry; leave out {selector[1:]}")
             if version is not None or self.do == FORGET:
                 check_version(version)
@@ -187,7 +219,7 @@ class VersionedAnswer(NamedTuple):
     """The key and version of an entry, and after a read its record.
 
     A wait that has run out has no record. Its version, if it has one, is the point from which to continue.
-    `forgotten` is the number of entries that a `FORGET` has removed.
+    `forgotten` is the number of entries that were removed, and `page` the answer to a `LIST`.
     """
 
     key: str
@@ -196,8 +228,11 @@ class VersionedAnswer(NamedTuple):
     removed: bool = False
     reservation: MemoryReservation | None = None
     forgotten: int | None = None
+    page: Page | None = None
 
     def to_wire(self) -> ServiceAnswer:
+        if self.page is not None:
+            return ServiceAnswer(self.page._asdict(), ())
         if self.forgotten is not None:
             return ServiceAnswer({"key": self.key, "forgotten": self.forgotten}, ())
         head, buffers = self.record or (None, ())
@@ -213,7 +248,7 @@ class VersionedAnswer(NamedTuple):
                 return cls(key, version, Encoded(head, tuple(buffers)))
             case "write", {"key": str(key), "version": str(version)}:
                 return cls(key, version)
-            case "forget", {"key": str(key), "forgotten": int(forgotten)}:
+            case "forget" | "forget_prefix", {"key": str(key), "forgotten": int(forgotten)}:
                 return cls(key, forgotten=forgotten)
             case "wait" | "next", {"key": str(key), "version": None}:
                 return cls(key)
@@ -224,7 +259,7 @@ class VersionedAnswer(NamedTuple):
 
 def opcode_of(request: VersionedRequest) -> Opcode:
     """Return the plain operation that a request counts as."""
-    return {WRITE: Opcode.MEMORIZE, FORGET: Opcode.FORGET}.get(request.do, Opcode.REMEMBER)
+    return _OPCODES.get(request.do, Opcode.REMEMBER)
 
 
 def check_version(version: object) -> None:
@@ -250,7 +285,7 @@ class VersionedOperation(RepeatedRead):
         executor: Callable[[], KeyedExecutor],
         reading: Reading = lambda read: (read(), None),
     ) -> None:
-        super().__init__(request.seconds, pool, executor() if may_block(pool) else None)
+        super().__init__(request.seconds, pool, executor() if may_block(pool) or request.has_prefix else None)
         self._request = request
         self._nickname = nickname
         self.reading = reading
@@ -266,6 +301,8 @@ class VersionedOperation(RepeatedRead):
     def start(self, source: str, *, defer: bool = False) -> None:
         """Begin, after the earlier calls of this source on the entry."""
         keys = {*self._keys, *self._request.conditions, *self._request.ids}
+        if self._request.has_prefix:
+            keys = set()
         self._submit([(source, self._pool.global_id, key) for key in keys], defer)
 
     def _run(self) -> None:
@@ -274,7 +311,7 @@ class VersionedOperation(RepeatedRead):
                 self._pool.require_known_fields(self.at_risk)
             if self._request.writes:
                 self.end(self.writing(partial(_write, self._pool, self._nickname, self._request)))
-            elif self._request.do == READ:
+            elif self._request.do in (READ, LIST):
                 self.end(perform_versioned(self._request, self._pool, self._nickname, self.reading))
             elif not self.done:
                 self._check()
@@ -309,6 +346,10 @@ def perform_versioned(
     """Answer a request that is not a wait, in this thread. Raises EntryNotFound and ConditionFailed."""
     if request.writes:
         return _write(pool, nickname, request)
+    if request.do == LIST:
+        read = partial(read_page, pool, request.key, request.after, request.limit, values=request.values)
+        page, reservation = reading(read)
+        return VersionedAnswer(request.key, page=page, reservation=reservation)
     current = _current(request, _keys_of(request), list(chain_of(pool)), reading)
     require_found([request.key], [current], nickname)
     assert current is not None
@@ -338,6 +379,8 @@ def _current(
 
 def _write(pool: Pool, nickname: str, request: VersionedRequest) -> VersionedAnswer:
     """Store or remove entries on the request's conditions."""
+    if request.do == FORGET_PREFIX:
+        return VersionedAnswer(request.key, forgotten=forget_prefix(pool, nickname, request.key))
     if pool.upstream is not None:
         raise BadValue(
             f"pool {nickname!r} reads through to another pool, and no condition holds for both at once; "

@@ -33,7 +33,7 @@ from laila.pools.backend import (
     require_open,
 )
 from laila.pools.entries import record_digest
-from laila.pools.ids import application_entry, split_application_entry
+from laila.pools.ids import INDEX, application_entry, split_application_entry
 from laila.system.runtime.subscriptions import ANY_KEY, Feed, Notifications
 
 
@@ -125,6 +125,17 @@ class ApplicationBackend(Backend, BatchRemoving, Searchable, Shared):
         if isinstance(self._whole, Searchable):
             return _own_keys(self._application, self._whole.keys_named(f"{self._application}/{prefix}"))
         return _own_keys(self._application, self._whole.keys())
+
+    def keys_in_order(self, prefix: str, start: str, count: int) -> list[tuple[bytes, str]] | None:
+        require_open(self)
+        if not isinstance(self._whole, Searchable):
+            return None
+        scope = f"{self._application}/"
+        indexed = self._whole.keys_in_order(scope + prefix, scope + start, count)
+        if indexed is None:
+            return None
+        # A record of the whole pool may have such a name too. It keeps its place, with a key that no entry has.
+        return [(name, next(_own_keys(self._application, [stored]), INDEX)) for name, stored in indexed]
 
     def measure(self, *, sizes: bool) -> Usage:
         keys = self.keys()

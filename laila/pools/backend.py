@@ -87,6 +87,26 @@ class NamedChange(NamedTuple):
     """That of a removed entry, if the pool knows it."""
 
 
+class Position(NamedTuple):
+    """A place in the order of a listing: the name under which an entry is listed, and its key."""
+
+    name: str
+    key: str
+
+
+START = Position("", "")
+
+
+class Page(NamedTuple):
+    """The next entries under a prefix, and the position after which further ones may follow.
+
+    Each key has its record if that was asked for and has come along, and otherwise its summary.
+    """
+
+    items: Sequence[tuple[str, EntrySummary | Encoded]]
+    following: Position | None
+
+
 class ChangePage(NamedTuple):
     """The next changes under a watched prefix.
 
@@ -265,6 +285,13 @@ class Searchable(ABC):
         Without an index of names that is every key, piece by piece if possible. A key may be repeated.
         """
 
+    def keys_in_order(self, prefix: str, start: str, count: int) -> list[tuple[bytes, str]] | None:
+        """Return the first `count` indexed names from `start` on that may begin with `prefix`, each with its key.
+
+        None means that this backend has no index in the order of the names.
+        """
+        return None
+
 
 class GroupCommitting(ABC):
     """A backend that can store the records of independent calls together."""
@@ -394,6 +421,14 @@ class Transactional(Versioned):
     @abstractmethod
     def matching(self, prefix: str) -> list[tuple[str, EntrySummary]]:
         """Return the entries whose names begin with `prefix`, sorted by name."""
+
+    @abstractmethod
+    def page_named(self, prefix: str, after: Position, limit: int, *, values: bool) -> Page:
+        """Return up to `limit` of those entries, in one state of the store. With `values`, small records come along."""
+
+    @abstractmethod
+    def read_small(self, keys: Sequence[str]) -> dict[str, Encoded | None]:
+        """Return what one request finds out: a key's record, or None if it has none. Large ones are left out."""
 
 
 def require_open(backend: Backend) -> None:

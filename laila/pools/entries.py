@@ -638,9 +638,13 @@ def _header(
     header = [kind, nickname, evolution, timestamp]
     if ttl is None:
         return [*header, history] if history else header
+    check_ttl(ttl)
+    return [*header, history or None, float(ttl), MAX_TIME]
+
+
+def check_ttl(ttl: object) -> None:
     if isinstance(ttl, bool) or not isinstance(ttl, int | float) or not 0 < ttl <= _MAX_TTL:
         raise BadValue(f"ttl= takes a number of seconds above 0 and up to {_MAX_TTL:g}, or None, not {ttl!r}")
-    return [*header, history or None, float(ttl), MAX_TIME]
 
 
 def _checked_history(history: object) -> int:

@@ -9,12 +9,11 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Iterable, Iterator, Sequence
 from datetime import UTC, datetime
-from itertools import islice
-from typing import Self
+from itertools import chain, islice
 
 from laila.codec import Encoded
-from laila.errors import BadValue, Corrupt
-from laila.pools.backend import Backend, EntrySummary, Peek, Searchable
+from laila.errors import BadValue, Corrupt, ProtocolError
+from laila.pools.backend import Backend, EntrySummary, Peek, Position, Searchable
 from laila.pools.entries import EXPIRING, MAX_TIME, Origin, origin_of, record_header
 from laila.pools.ids import is_random_id, split_reference
 from laila.system.display import formatting
@@ -44,21 +43,22 @@ class EntryKey(str):
         expires: When the entry expires, or None.
     """
 
-    __slots__ = ("created", "expires", "nickname", "size")
+    __slots__ = ("_summary", "nickname")
 
     nickname: str | None
-    size: int | None
-    created: datetime | None
-    expires: datetime | None
+    _summary: EntrySummary
 
-    @classmethod
-    def _of(cls, global_id: str, summary: EntrySummary) -> Self:
-        key = cls(global_id)
-        key.nickname = summary.nickname
-        key.size = summary.size
-        key.created = _datetime(summary.created)
-        key.expires = _datetime(summary.expires)
-        return key
+    @property
+    def size(self) -> int | None:
+        return self._summary.size
+
+    @property
+    def created(self) -> datetime | None:
+        return _datetime(self._summary.created)
+
+    @property
+    def expires(self) -> datetime | None:
+        return _datetime(self._summary.expires)
 
     def _facts(self) -> Facts:
         return {
@@ -80,15 +80,27 @@ class EntryListing(list[EntryKey], HtmlRepr):
 
 
 def listing(rows: Sequence[tuple[str, EntrySummary]]) -> EntryListing:
-    """Turn the result of `matching`, from this process or from a peer, into what users get."""
-    return EntryListing(EntryKey._of(key, EntrySummary(*fields)) for key, fields in rows)
+    """Turn the result of `matching` into what users get."""
+    keys = EntryListing()
+    for global_id, summary in rows:
+        key = EntryKey(global_id)
+        key.nickname = summary.nickname
+        key._summary = summary
+        keys.append(key)
+    return keys
 
 
-def is_row(row: object) -> bool:
-    """Whether a peer sent a valid item of the result of `matching`."""
+def rows_from_wire(rows: object) -> list[tuple[str, EntrySummary]]:
+    """Return the result of `matching` that a peer has sent. Raises ProtocolError."""
+    if type(rows) is not list or not all(map(_is_row, rows)):
+        raise ProtocolError("the other side's answer to keys has no valid details")
+    return [(key, EntrySummary(*fields)) for key, fields in rows]
+
+
+def _is_row(row: object) -> bool:
     match row:
         case [str(), [None | str(), None | int(), None | float() as created, None | float() as expires]]:
-            return all(0 <= (seconds or 0) <= MAX_TIME for seconds in (created, expires))
+            return 0 <= (created or 0) <= MAX_TIME and 0 <= (expires or 0) <= MAX_TIME
     return False
 
 
@@ -99,13 +111,23 @@ def check_prefix(prefix: object) -> None:
 
 def matching(backend: Backend, prefix: str) -> list[tuple[str, EntrySummary]]:
     """Return the entries whose names begin with `prefix`, sorted by name, even expired ones."""
-    matches = (
-        (key, summary)
-        for key, summary in entry_summaries(backend, candidates(backend, prefix))
-        if listed_name(key, summary.nickname).startswith(prefix)
+    return first_matches(backend, candidates(backend, prefix), prefix, None, None)
+
+
+def first_matches(
+    backend: Backend, keys: Iterable[str], prefix: str, after: Position | None, limit: int | None
+) -> list[tuple[str, EntrySummary]]:
+    """Return the first `limit` rows of `matching` among these keys that come after a position."""
+    placed = (
+        (listed_name(key, summary.nickname), key, summary) for key, summary in entry_summaries(backend, keys)
     )
-    rows = foreseen(matches, lambda row: len(row[0]) + len(row[1].nickname or "") + _SUMMARY_BYTES)
-    return sorted(dict(rows).items(), key=lambda row: (listed_name(row[0], row[1].nickname), row[0]))
+    matches = (row for row in placed if row[0].startswith(prefix) and (after is None or row[:2] > after))
+    first: list[tuple[str, str, EntrySummary]] = []
+    for row in matches:  # each round takes in `limit` further ones, so the memory is that of two pages
+        taken = chain(first, [row], islice(matches, limit))
+        counted = foreseen(taken, lambda one: len(one[0]) + len(one[1]) + _SUMMARY_BYTES)
+        first = sorted({one[1]: one for one in counted}.values())[:limit]  # a key may be repeated
+    return [(key, summary) for _, key, summary in first]
 
 
 def candidates(backend: Backend, prefix: str) -> Iterable[str]:

@@ -26,11 +26,12 @@ from laila.errors import (
     StorageError,
 )
 from laila.pools import manifest_index
-from laila.pools.backend import Transaction, before_change, may_have_run, remove_unchanged
+from laila.pools.backend import Transaction, Transactional, before_change, may_have_run, remove_unchanged
 from laila.pools.entries import Entry, record_digest
 from laila.pools.ids import (
     BLUEPRINT,
     DIGEST,
+    MAX_NICKNAMES,
     MEMBERS,
     resolve_global_id,
     selects,
@@ -44,10 +45,7 @@ if TYPE_CHECKING:
 
 def fetch(pool: Pool, nickname: str | None, references: Sequence[str]) -> list[Encoded | None]:
     """Return the record for each reference. Raises EntryNotFound, which names the missing ones."""
-    if len(references) == 1:
-        records = [_fetch_one(pool, references[0])]
-    else:  # a miss for each entry of a data set would triple the requests to a server
-        records = pool.get_many([_without_digest(one) if DIGEST in one else one for one in references])
+    records = _fetch_directly(pool, references)
     if None not in records:
         return records
     keys = pool.index.find(references, [record is not None for record in records])
@@ -60,13 +58,48 @@ def fetch(pool: Pool, nickname: str | None, references: Sequence[str]) -> list[E
     return records
 
 
-def _fetch_one(pool: Pool, reference: str) -> Encoded | None:
-    if pool.transactional and "@" not in reference and pool.upstream is None:
-        entry_id = resolve_global_id(reference)
-        if entry_id != reference:  # asking for a nickname's id in the same read saves two round trips
-            by_key, by_nickname = pool.get_many((reference, entry_id))
-            return by_key or by_nickname
-    return pool.get(reference)
+def _fetch_directly(pool: Pool, references: Sequence[str]) -> list[Encoded | None]:
+    """Return the records of the references that are keys or plain nicknames."""
+    is_one_read = pool.transactional and pool.upstream is None  # a miss there costs less than a round trip
+    if len(references) == 1 and not is_one_read:
+        record = pool.get(references[0])
+        if record is None and (ids := ids_of_nicknames(references)):
+            record = pool.get(ids[references[0]])
+        return [record]
+    # A miss for each entry of a data set would triple the requests to a server.
+    keys = [_without_digest(one) if DIGEST in one and len(references) > 1 else one for one in references]
+    if is_one_read:
+        ids = ids_of_nicknames(references)
+        records = pool.get_many([*keys, *ids.values()])
+        by_nickname = records[len(keys) :]
+        del records[len(keys) :]
+    else:
+        records = pool.get_many(keys)
+        missing = [one for one, record in zip(references, records, strict=True) if record is None]
+        ids = ids_of_nicknames(missing) if len(references) <= MAX_NICKNAMES else {}
+        by_nickname = pool.get_many(list(ids.values())) if ids else []
+    if not ids:
+        return records
+    found = dict(zip(ids, by_nickname, strict=True))
+    return [record or found.get(one) for one, record in zip(references, records, strict=True)]
+
+
+def ids_of_nicknames(references: Sequence[str]) -> dict[str, str]:
+    """Return the id for each reference that can only be a key or a nickname, and is no id itself."""
+    if len(references) > MAX_NICKNAMES:
+        return {}
+    resolved = ((one, resolve_global_id(one)) for one in references if "@" not in one)
+    return {one: entry_id for one, entry_id in resolved if entry_id != one}
+
+
+def fetch_small(pool: Pool, references: Sequence[str]) -> dict[str, Encoded]:
+    """Return the records that one request to a transactional pool finds for independent calls. It may leave any out."""
+    assert isinstance(pool.backend, Transactional)
+    ids = ids_of_nicknames(references)
+    keys = [key for one in dict.fromkeys(references) for key in (one, ids.get(one)) if key is not None]
+    known = pool.backend.read_small(keys)
+    found = {one: known[one] or known.get(ids.get(one, one)) for one in references if one in known}
+    return {one: record for one, record in found.items() if record is not None}
 
 
 def _without_digest(reference: str) -> str:

@@ -155,6 +155,14 @@ def unpack(data: Buffer | Extent, key: bytes, path: Path | str, *, crc: bool = T
     return Encoded(head, tuple(parts))
 
 
+def unpack_verified(data: Buffer | Extent, row_key: bytes) -> Encoded:
+    """Return the record in a row of replicas, which has neither a key nor a checksum. Raises Corrupt."""
+    if type(data) is bytes and data.startswith(bare_prefix(len(data))):
+        buffers.count_small(len(data))
+        return tuple.__new__(Encoded, (data[FIXED.size :], ()))
+    return unpack(data, b"", f"the entry {row_key[1:].decode(errors='replace')}", crc=False)
+
+
 def packed_key(data: Buffer, path: Path | str) -> bytes:
     """Return the key in a file's content. Raises Corrupt, which names `path`."""
     view = memoryview(data)

@@ -127,6 +127,8 @@ class Labelled(ReadRequest, frozen=True, tag="labelled"):
     end: Bound
     after_key: Bound
     snapshot: Token = b""
+    values: bool = False
+    limit: Count = 0
 
 
 class Barrier(ReadRequest, frozen=True, tag="barrier"):

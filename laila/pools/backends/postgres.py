@@ -239,6 +239,17 @@ class PostgresBackend(ServerBackend, BatchRemoving, Searchable, Tagged, TagListi
     def keys_named(self, prefix: str) -> list[str]:
         return self._keys("AND name <> '' AND name >= $2 AND name < $3", *name_range(prefix))
 
+    def keys_in_order(self, prefix: str, start: str, count: int) -> list[tuple[bytes, str]]:
+        if not self._prepare(create=False):
+            return []
+        select = (
+            "SELECT name, key FROM laila_records WHERE pool = $1 AND name <> '' AND name >= $2 AND name < $3 "
+            "ORDER BY name LIMIT $4"
+        )
+        rows = self._confirmed_query("list", None, select, name_range(start)[0], name_range(prefix)[1], count)
+        keys = decode_keys(self, (key for _, key in rows))
+        return [(bytes(name), key) for (name, _), key in zip(rows, keys, strict=True)]
+
     def keys_from(self, prefix: str) -> list[str]:
         return self.keys_named(prefix)
 

@@ -182,6 +182,11 @@ class SqliteBackend(Backend, BatchRemoving, Searchable, Shared, TagListing):
     def keys_named(self, prefix: str) -> list[str]:
         return self._keys("SELECT key FROM records WHERE name >= ? AND name < ?", *name_range(prefix))
 
+    def keys_in_order(self, prefix: str, start: str, count: int) -> list[tuple[bytes, str]]:
+        select = f"SELECT name, key FROM records WHERE name >= ? AND name < ? ORDER BY name LIMIT {count:d}"  # noqa: S608
+        rows = self._rows(select, name_range(start)[0], name_range(prefix)[1])
+        return list(zip((name for name, _ in rows), decode_keys(self, (key for _, key in rows)), strict=True))
+
     def tags_named(self, prefix: str) -> Iterable[tuple[str, object]]:
         select = "SELECT key, checksum, lengths FROM records"
         if prefix:

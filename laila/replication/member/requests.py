@@ -50,7 +50,7 @@ from laila.replication.member.tasks import Task
 from laila.replication.member.turns import Turns
 from laila.replication.storage.history import Change
 from laila.replication.storage.snapshots import Snapshot, snapshot_ended
-from laila.replication.storage.table import PAGE_BYTES, ROW_OVERHEAD, Reader, TableDamaged, size_of
+from laila.replication.storage.table import Reader, Rows, TableDamaged
 from laila.replication.storage.values import Values
 from laila.trust.keyring import Role
 from laila.version import LEVEL, full_version
@@ -69,8 +69,6 @@ _FEW_KEYS = 2
 """The most keys that are read at once. A larger read is a task, since it may take long and have a large answer."""
 _PROGRESS = 10 * timeouts.TICK
 """The seconds after which a request for long work is answered with its progress."""
-
-Rows = Callable[[Reader], Iterable[Row | None]]
 
 
 class Requests:
@@ -435,13 +433,13 @@ class Requests:
         return outcome
 
     def _get(self, reply: Reply, request: protocol.Get) -> Task[Any] | None:
-        def rows(table: Reader) -> Iterator[Row | None]:
-            return (table.get(key, value=request.values) for key in request.keys)
+        def rows(table: Reader) -> Rows:
+            return table.page_of_keys(request.keys, values=request.values)
 
         scope = scope_of_keys(request.keys)
         if request.snapshot or len(request.keys) > _FEW_KEYS:
             return self._read(request.snapshot, scope, rows)
-        self._member.lead().read(reply, scope, lambda: _page(rows(self._table)))
+        self._member.lead().read(reply, scope, lambda: rows(self._table))
         return None
 
     async def _get_for_update(self, reply: Reply, request: protocol.GetForUpdate) -> tuple[int, Row | None]:
@@ -452,16 +450,19 @@ class Requests:
 
     def _scan(self, reply: Reply, request: protocol.Scan) -> Task[Any]:
         scope = scope_of_range(self._table, request.start, request.end)
-        return self._read(request.snapshot, scope, lambda table: table.scan(request.start, request.end))
+        return self._read(
+            request.snapshot, scope, lambda table: table.page_of_range(request.start, request.end)
+        )
 
     def _labelled(self, reply: Reply, request: protocol.Labelled) -> Task[Any]:
-        start = request.start
-        end = request.end
-        after = request.after_key
-        scope = scope_of_labels(self._table, start, end, after)
-        return self._read(request.snapshot, scope, lambda table: table.labelled(start, end, after))
+        bounds = request.start, request.end, request.after_key
 
-    async def _read(self, id: bytes, scope: Scope, rows: Rows) -> Any:
+        def rows(table: Reader) -> Rows:
+            return table.page_of_labels(*bounds, values=request.values, limit=request.limit)
+
+        return self._read(request.snapshot, scope_of_labels(self._table, *bounds), rows)
+
+    async def _read(self, id: bytes, scope: Scope, rows: Callable[[Reader], Rows]) -> Any:
         """Return the revision and a page of the current table, or of a snapshot.
 
         The scope reaches beyond the page, so a snapshot that the client opens for the rest has no due rows in it.
@@ -469,11 +470,11 @@ class Requests:
         if id:
             return await self._read_snapshot(
                 id,
-                lambda snapshot: (snapshot.header.revision, snapshot.read(lambda table: _page(rows(table)))),
+                lambda snapshot: (snapshot.header.revision, snapshot.read(rows)),
             )
         await self._tasks.answer_of(lambda reply: self._member.lead().read(reply, scope, lambda: None))
         await self._tasks.between_transactions()
-        return self._table.header.revision, _page(rows(self._table))
+        return self._table.header.revision, rows(self._table)
 
     def _barrier(self, reply: Reply, request: protocol.Barrier) -> None:
         self._member.lead().read(reply, scope_of_keys(request.keys), lambda: None)
@@ -673,15 +674,3 @@ def _check_parts(
 
     check_operations(operations(), sizes)
     return damaged[0] if damaged else None
-
-
-def _page(rows: Iterable[Row | None]) -> tuple[list[Row | None], bool]:
-    """Return as many rows as fit into an answer, and whether there may be more."""
-    page = []
-    size = 0
-    for row in rows:
-        page.append(row)
-        size += ROW_OVERHEAD if row is None else size_of(row)
-        if size >= PAGE_BYTES:
-            return page, True
-    return page, False

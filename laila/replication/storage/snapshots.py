@@ -87,7 +87,7 @@ class Snapshot:
 
     def _page(self, reader: Reader, after: bytes) -> Page:
         execute = reader.database.execute
-        rows = table.verified_page(execute(_NEXT_ROWS, (after,)) if after else execute(_FIRST_ROWS))
+        rows, _ = table.verified_page(execute(_NEXT_ROWS, (after,)) if after else execute(_FIRST_ROWS))
         if after == self._read_up_to and rows:
             self._read_up_to = rows[-1][0]
             for fields in rows:

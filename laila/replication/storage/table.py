@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from dataclasses import fields as fields_of
 from hashlib import blake2b
+from itertools import islice
 from pathlib import Path
 from typing import Any
 
@@ -56,6 +57,10 @@ _FIELDS = "key, revision, size, digest, label, summary, expires, anchor"
 COLUMNS = f"{_FIELDS}, value, checksum"
 _WITHOUT_VALUE = f"{_FIELDS}, NULL, checksum"
 INSERT = f"INSERT OR REPLACE INTO rows ({COLUMNS}) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?)"  # noqa: S608
+
+
+Rows = tuple[list[Any], bool]
+"""The fields of as many rows as fit into an answer, and whether there may be more."""
 
 
 class TableDamaged(Exception):
@@ -160,21 +165,35 @@ def verified(fields: Any) -> Row:
     return Row._make(fields[:9])
 
 
-def verified_page(query: Iterable[Any]) -> list[Any]:
-    """Return the next `COLUMNS` of a query that fit into an answer. This is `verified` for many, in half the time."""
-    page = []
+def verified_page(query: Iterable[Any]) -> tuple[list[Any], bool]:
+    """Return the next `COLUMNS` of a query that fit into an answer, and whether that is full.
+
+    This is `verified` for many, in half the time. Where a join has found no row, the page has None.
+    """
+    page: list[Any] = []
+    stored = []
     checksums = bytearray()
     size = 0
     for fields in query:
-        packed = pack(fields[:8])
-        page.append(fields)
-        checksums += blake2b(packed, digest_size=8).digest()
-        size += ROW_OVERHEAD + len(packed) + len(fields[8] or b"")
+        size += ROW_OVERHEAD
+        if fields[0] is None:
+            page.append(None)
+        else:
+            packed = pack(fields[:8])
+            page.append(fields)
+            stored.append(fields[9])
+            checksums += blake2b(packed, digest_size=8).digest()
+            size += len(packed) + len(fields[8] or b"")
         if size >= PAGE_BYTES:
             break
-    if list(struct.unpack(f">{len(page)}q", checksums)) != [fields[9] for fields in page]:
+    if list(struct.unpack(f">{len(stored)}q", checksums)) != stored:
         raise TableDamaged(_WRONG_CHECKSUM)
-    return page
+    return page, size >= PAGE_BYTES
+
+
+def _answer(query: Iterable[Any]) -> Rows:
+    page, is_full = verified_page(query)
+    return [fields and fields[:9] for fields in page], is_full
 
 
 def size_of(row: Row) -> int:
@@ -249,6 +268,22 @@ class Reader:
     def labelled(self, start: bytes, end: bytes, after_key: bytes = b"") -> Iterator[Row]:
         """Yield the rows from the label `start` up to before `end`, in order and without their values."""
         return map(verified, self._execute(_LABELLED, (start, after_key, end)))
+
+    def page_of_keys(self, keys: Sequence[bytes], *, values: bool) -> Rows:
+        """Return the rows of the first keys, with None for an absent one."""
+        if not keys:
+            return [], False
+        return _answer(self._execute(_GET_MANY if values else _STAT_MANY, (apsw.carray(tuple(keys)),)))
+
+    def page_of_range(self, start: bytes, end: bytes) -> Rows:
+        """Return the first rows of `scan`."""
+        return _answer(self._execute(_SCAN, (start, end)))
+
+    def page_of_labels(self, start: bytes, end: bytes, after_key: bytes, *, values: bool, limit: int) -> Rows:
+        """Return the first rows of `labelled`. A `limit` of 0 is none."""
+        query = self._execute(_LABELLED_VALUES if values else _LABELLED, (start, after_key, end))
+        rows, is_full = _answer(islice(query, limit or None))
+        return rows, is_full or 0 < limit == len(rows)
 
     def written(self, start: bytes, end: bytes, first: history.Position, limit: int) -> list[history.Event]:
         """Return the writes of the rows from the label `start` up to before `end`, from a position on."""
@@ -405,6 +440,9 @@ _UPDATE = (
 _GET = f"SELECT {COLUMNS} FROM rows WHERE key = ?"  # noqa: S608
 _STAT = f"SELECT {_WITHOUT_VALUE} FROM rows WHERE key = ?"  # noqa: S608
 _SCAN = f"SELECT {_WITHOUT_VALUE} FROM rows WHERE key >= ? AND key < ? ORDER BY key"  # noqa: S608
+_WANTED = "FROM (SELECT value AS wanted FROM carray(?)) LEFT JOIN rows ON key = wanted"
+_GET_MANY = f"SELECT {COLUMNS} {_WANTED}"
+_STAT_MANY = f"SELECT {_WITHOUT_VALUE} {_WANTED}"
 _UNHELD = "SELECT expires, key FROM rows WHERE expires IS NOT NULL AND held = 0 ORDER BY expires, key"
 _HELD = "SELECT expires, key FROM rows WHERE anchor = ? AND held = 1 ORDER BY expires, key"
 _WRITTEN = (
@@ -415,7 +453,6 @@ _POSITIONS = (
     "SELECT revision, key FROM rows INDEXED BY rows_by_label "
     "WHERE label IS NOT NULL AND label >= ? AND label < ? ORDER BY revision, key"
 )
-_LABELLED = (
-    f"SELECT {_WITHOUT_VALUE} FROM rows WHERE label IS NOT NULL AND (label, key) > (?, ?) AND label < ? "  # noqa: S608
-    "ORDER BY label, key"
-)
+_IN_LABELS = "FROM rows WHERE label IS NOT NULL AND (label, key) > (?, ?) AND label < ? ORDER BY label, key"
+_LABELLED = f"SELECT {_WITHOUT_VALUE} {_IN_LABELS}"
+_LABELLED_VALUES = f"SELECT {COLUMNS} {_IN_LABELS}"

@@ -1,0 +1,73 @@
+"""The calls with a prefix on each kind of store, and their order among the other calls of a connection."""
+
+import asyncio
+import json
+import os
+import subprocess
+
+import pytest
+
+from laila import constant, errors
+from tests.entries.prefix_conformance import Prefixes, fill
+from tests.support.running_nodes import LAILA
+
+pytestmark = pytest.mark.real
+
+
+class TestStores(Prefixes):
+    @pytest.fixture
+    def api(self, store):
+        with store.connect() as connection:
+            yield connection
+
+
+def test_a_removal_keeps_its_order_with_calls_that_nobody_waits_for(store):
+    with store.connect() as connection:
+        for _ in range(5):
+            for number in range(30):
+                connection.memorize(constant("before", nickname=f"order/{number}"))
+            read = connection.remember("order/29")
+            removal = connection.forget(prefix="order/")
+            missing = connection.exists("order/0")
+            connection.memorize(constant("after", nickname="order/1"))
+            assert connection.remember(prefix="order/").data == ["after"]
+            assert (read.data, removal.data, missing.data) == ("before", 30, False)
+
+
+def test_reads_that_share_a_request_get_their_own_outcomes(store):
+    async def main():
+        return await asyncio.gather(*map(connection.remember, names), return_exceptions=True)
+
+    values = {f"shared/{at}": os.urandom(100_000 if at % 20 == 3 else 10) for at in range(100)}
+    names = [*values, "shared/0", "shared/missing", "x" * 70_000, *values]
+    with store.connect() as connection:
+        connection.memorize([constant(value, nickname=name) for name, value in values.items()]).wait()
+        hiding = connection.memorize(constant(b"by its key", global_id="shared/5")).wait()
+        outcomes = asyncio.run(main())
+    expected = values | {hiding: b"by its key", "shared/missing": errors.EntryNotFound}
+    expected["x" * 70_000] = errors.LimitExceeded
+    assert [getattr(one, "data", type(one)) for one in outcomes] == [expected[name] for name in names]
+
+
+def test_the_commands_take_a_prefix(store, tmp_path):
+    secret_file = tmp_path / "secret"
+    secret_file.touch(0o600)
+    secret_file.write_text(store.secret)
+
+    def run(*words, code=0):
+        variables = os.environ | {"LAILA_STORE": store.address, "LAILA_SECRET_FILE": str(secret_file)}
+        done = subprocess.run([*LAILA, *words], capture_output=True, text=True, env=variables, check=False)
+        assert done.returncode == code, done.stderr
+        return done.stdout or done.stderr
+
+    with store.connect() as connection:
+        fill(connection, "shell/", ["a", "b\x1b", "c"])
+    lines = run("remember", "--prefix", "shell/").splitlines()
+    assert lines == ['shell/a\t"a"', 'shell/b\\x1b\t"b\\u001b"', 'shell/c\t"c"']
+    entries = json.loads(run("remember", "--prefix", "shell/", "--json"))["entries"]
+    assert [entry["value"] for entry in entries] == ["a", "b\x1b", "c"]
+    page = json.loads(run("ls", "shell/", "--after", "shell/a", "--limit", "1", "--json"))
+    assert page["ids"] == [entries[1]["id"]]
+    assert "every entry" in run("forget", "--prefix", "", code=2)
+    assert run("forget", "--prefix", "shell/") == "entries removed: 3\n"
+    assert json.loads(run("remember", "--prefix", "shell/", "--json")) == {"entries": [], "count": 0}

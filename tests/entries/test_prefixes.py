@@ -1,0 +1,93 @@
+"""`remember`, `forget` and `keys` with a prefix, in this process and over links."""
+
+from contextlib import ExitStack
+
+import pytest
+
+import laila
+from laila import constant, errors
+from laila.entries import versioned_operations
+from laila.pools import FilesystemPool, MemoryPool, SqlitePool, listing
+from laila.trust.authorities import credential
+from laila.trust.keyring import Role
+from tests.entries.prefix_conformance import Prefixes, fill
+from tests.peering.support import SECRET, node
+from tests.support.memories import memory_at
+
+
+class TestWays(Prefixes):
+    @pytest.fixture(params=["memory", "sqlite", "replicas", "peer", "connection"])
+    def api(self, request, tmp_path):
+        with memory_at(request.param, tmp_path) as api:
+            yield api
+
+
+class TestPools(Prefixes):
+    @pytest.fixture(params=["filesystem", "application of sqlite", "application of memory", "relay"])
+    def api(self, request, tmp_path):
+        with ExitStack() as stack:
+            owner, listener = stack.enter_context(node("owner"))
+            if request.param == "relay":
+                relay, relay_listener = stack.enter_context(node("relay"))
+                relay.add_peer(listener.address, SECRET)
+                client, _ = stack.enter_context(node("client"))
+                yield client.peers[client.add_peer(relay_listener.address, SECRET)].at("owner")
+                return
+            kind = FilesystemPool if request.param == "filesystem" else SqlitePool
+            pool = stack.enter_context(MemoryPool() if "memory" in request.param else kind(tmp_path / "pool"))
+            if "application" in request.param:
+                pool.put_many([(f"shop/{at}", constant(at).record) for at in range(20)])  # not its own
+                pool = pool.application("shop")
+            owner.memory.alpha_pool = pool
+            yield owner
+
+
+@pytest.mark.parametrize("way", ["memory", "peer"])
+def test_an_entry_that_is_removed_after_its_listing_is_left_out(way, tmp_path, monkeypatch):
+    read_page = versioned_operations.read_page
+
+    def then_remove(pool, *arguments, **options):
+        page = read_page(pool, *arguments, **options)
+        pool.delete_many([key for key, _ in page.items[1:-1]])
+        return page
+
+    monkeypatch.setattr(versioned_operations, "read_page", then_remove)
+    with memory_at(way, tmp_path) as api:
+        fill(api, "jobs/", [f"{number:02}" for number in range(50)])
+        assert api.remember(prefix="jobs/").data == ["00", "49"]
+
+
+def test_a_page_of_an_indexed_pool_reads_only_its_own_entries(tmp_path, monkeypatch):
+    with memory_at("sqlite", tmp_path) as api:
+        fill(api, "jobs/", [f"{number:03}" for number in range(500)])
+        summaries = []
+        summary_of = listing.summary_of
+        monkeypatch.setattr(listing, "summary_of", lambda *peek: summaries.append(peek) or summary_of(*peek))
+        assert api.remember(prefix="jobs/", after="jobs/250", limit=2).data == ["251", "252"]
+    assert len(summaries) < 5
+
+
+def test_expired_entries_do_not_end_a_listing(tmp_path):
+    with memory_at("sqlite", tmp_path) as api:
+        api.memory.alpha_pool.expiry.in_background = False
+        api.memorize([constant(0, nickname=f"jobs/{at}", ttl=1e-6) for at in range(9)]).wait()
+        fill(api, "jobs/", "ab")
+        assert api.remember(prefix="jobs/", limit=1).data == ["a"]
+
+
+def test_a_reader_cannot_remove_a_prefix():
+    with node("owner") as (owner, listener), laila.Policy() as client:
+        fill(owner, "jobs/", "a")
+        reader = client.peers[client.add_peer(listener.address, credential(SECRET, Role.READ))]
+        with pytest.raises(errors.AccessDenied):
+            reader.forget(prefix="jobs/").wait()
+        assert reader.remember(prefix="jobs/").data == ["a"]
+
+
+def test_a_node_refuses_an_empty_prefix_too(monkeypatch, tmp_path):
+    monkeypatch.setattr("laila.entries.memory_api.check_removable", lambda prefix: None)
+    with memory_at("peer", tmp_path) as api:
+        fill(api, "jobs/", "a")
+        with pytest.raises(errors.BadValue, match="every entry"):
+            api.forget(prefix="").wait()
+        assert api.remember(prefix="").data == ["a"]
