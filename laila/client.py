@@ -11,7 +11,6 @@ import contextlib
 import itertools
 import math
 import os
-import secrets
 import socket
 import threading
 import weakref
@@ -177,7 +176,7 @@ class Connection(MemoryApi, TableSource, Closable):
         self._locks: ConnectionLocks | None = None
         self._artifacts: SharedArtifactStore | None = None
         self._closed = False
-        self._token = secrets.token_hex(8)
+        self._token = os.urandom(8).hex()
         _connections[self._token] = self
         at_exit_once(_finish_at_exit)  # now, so that the program's later exit handlers run first
 

@@ -678,25 +678,22 @@ def _strip_scope(global_id: str) -> str:
 def record_header(record: Encoded) -> RecordHeader:
     """Read the fields before the payload, but not the payload. Raises Corrupt."""
     fields = _header_fields(record.head)[0]
-    if not fields:
+    count = len(fields)
+    if not count:
         raise Corrupt(_NO_RECORD)
-    kind, nickname, evolution = fields[:3]
-    timestamp = fields[3] if len(fields) > 3 else None
-    retention = Retention(*fields[4:]) if len(fields) > 4 else _FOREVER
+    name, nickname, evolution = fields[:3]
+    kind = _KINDS.get(name) if type(name) is str else None
+    timestamp = fields[3] if count > 3 else None
+    retention = Retention(*fields[4:]) if count > 4 else _FOREVER
     if (
-        type(kind) is str
-        and kind in _KINDS
+        kind is not None
         and (nickname is None or type(nickname) is str)
         and type(evolution) is int
         and evolution >= 0
-        and (
-            len(fields) == 3
-            or _is_time(timestamp)
-            or (type(timestamp) is str and _KINDS[kind] is Kind.VARIABLE)
-        )
+        and (_is_time(timestamp) or count == 3 or (type(timestamp) is str and kind is Kind.VARIABLE))
         and (retention is _FOREVER or _is_valid(retention))
     ):
-        return RecordHeader(_KINDS[kind], nickname, evolution, timestamp, retention)
+        return tuple.__new__(RecordHeader, (kind, nickname, evolution, timestamp, retention))
     raise Corrupt(_NO_RECORD)
 
 

@@ -233,14 +233,15 @@ def _summary(backend: Backend, key: str, peek: Peek) -> EntrySummary | None:
 
 def summary_of(head: bytes, size: int) -> EntrySummary:
     """Describe a record by the beginning of its head. Raises Corrupt."""
-    header = record_header(Encoded(head))
-    nickname = header.nickname and header.nickname.encode(errors="replace").decode()
-    return EntrySummary(nickname, size, _seconds(header.timestamp), header.retention.expires)
+    _, nickname, _, created, retention = record_header(tuple.__new__(Encoded, (head, ())))
+    if nickname is not None and not nickname.isascii():
+        nickname = nickname.encode(errors="replace").decode()
+    if type(created) is str:
+        created = _seconds(created)
+    return tuple.__new__(EntrySummary, (nickname, size, created, retention.expires))
 
 
-def _seconds(timestamp: float | str | None) -> float | None:
-    if not isinstance(timestamp, str):
-        return timestamp
+def _seconds(timestamp: str) -> float | None:
     try:
         seconds = datetime.fromisoformat(timestamp).timestamp()
     except (ValueError, OverflowError):

@@ -39,8 +39,7 @@ from laila.replication.addresses import (
 from laila.replication.batch import Batch
 from laila.replication.client import Client
 from laila.replication.commands import Row
-from laila.replication.member.requests import store_id
-from laila.replication.protocol import ANY, GetStatus, Request
+from laila.replication.protocol import ANY, GetStatus, Request, store_id
 from laila.replication.raft.messages import MAX_MEMBERS, MemberInfo, Membership, membership_from_wire
 from laila.replication.states import BEHIND, BLANK, FOREIGN, OK, REBUILDING, UNREACHABLE
 from laila.system.runtime.concurrency import in_parallel

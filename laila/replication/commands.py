@@ -86,6 +86,23 @@ class Row(NamedTuple):
     value: bytes | None = None
 
 
+class Change(NamedTuple):
+    """A write of a key at a revision. `row` is None for a removal."""
+
+    key: bytes
+    revision: int
+    row: Row | None
+
+
+class LabelChange(NamedTuple):
+    """A write of a row, or without `row` its removal."""
+
+    key: bytes
+    revision: int
+    label: bytes
+    row: Row | None
+
+
 class IfRevision(Record, frozen=True, tag=1):
     """The key's row must have this revision, which may be `ABSENT` or `PRESENT`."""
 

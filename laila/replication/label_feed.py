@@ -12,8 +12,7 @@ from collections.abc import Collection, Iterator
 
 from laila.replication import timeouts
 from laila.replication.client import Client
-from laila.replication.member.requests import MAX_WATCH_LAG
-from laila.replication.protocol import ANY, AwaitLabels, LabelChanges
+from laila.replication.protocol import ANY, MAX_WATCH_LAG, AwaitLabels, LabelChanges
 from laila.system.runtime.subscriptions import Notifications
 
 MAX_PREFIX_POLLS = 16

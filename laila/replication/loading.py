@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import os
 from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator
 from functools import partial
@@ -21,17 +20,16 @@ from laila.replication.commands import (
     Row,
 )
 from laila.replication.protocol import ANY, Request
-from laila.replication.storage.values import READING
 from laila.replication.transport import Attempt, Transport
 from laila.replication.window import Flight, Window
 from laila.system.files.durable_files import closing
 from laila.system.files.extents import Extent
 from laila.system.memory import buffers
-from laila.system.memory.spool import Placement, Spool
 from laila.system.runtime.activity import checkpoint
 
 if TYPE_CHECKING:
     from laila.replication.service import ReplicaService
+    from laila.system.memory.spool import Placement, Spool
 
 R = TypeVar("R", protocol.Upload, protocol.Download)
 Allocate = Callable[[int], memoryview]
@@ -131,7 +129,7 @@ class Loader:
         spool, member = self._client.disk
         with (
             contextlib.suppress(OSError),
-            closing(os.open(member.values.path(row.digest), READING)) as descriptor,
+            closing(member.values.open(row.digest)) as descriptor,
         ):
             own = spool.adopt(descriptor, row.size).content
             if Value([own]).digest == row.digest:

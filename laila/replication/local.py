@@ -42,8 +42,7 @@ from laila.replication.addresses import is_node, replicas_command
 from laila.replication.member.host import Reply, outcome_of
 from laila.replication.member.member import Member
 from laila.replication.member.replica import Replica
-from laila.replication.member.requests import store_id
-from laila.replication.protocol import Changes, Deliver, Request, validated
+from laila.replication.protocol import Changes, Deliver, Request, store_id, validated
 from laila.replication.raft.leader import ELECTION_TICKS
 from laila.replication.storage import former_members
 from laila.replication.storage.directory import Directory

@@ -15,7 +15,6 @@ from laila.replication import timeouts
 from laila.replication.addresses import Replicas, addresses_of, is_node, replicas_command
 from laila.replication.admin import Admin
 from laila.replication.client import Client, end_feeds
-from laila.replication.local import LocalTransport
 from laila.replication.protocol import ANY, View
 from laila.replication.raft.messages import Membership, membership_from_wire
 from laila.replication.remote import RemoteTransport
@@ -38,6 +37,8 @@ def open_client(
     addresses = addresses_of(replicas)
     if is_node(addresses[0]):
         return Client(RemoteTransport(addresses, network_of(policy), secret), timeout)
+    from laila.replication.local import LocalTransport  # a client of nodes needs no members
+
     return Client(LocalTransport(addresses, timeout, create=create), timeout)
 
 

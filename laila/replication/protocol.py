@@ -9,7 +9,8 @@ release may add requests, and optional fields at their end (docs/internals/chang
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+import hashlib
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from enum import Enum
 from typing import Annotated, Any, ClassVar, NamedTuple, Union
 
@@ -47,6 +48,8 @@ MAX_PIECE = 4 << 20
 """The most bytes of large values in one request or answer."""
 MAX_KEYS = 2000
 MAX_PIECES = 256
+MAX_WATCH_LAG = 5000
+"""The revisions after which a waiting watcher reads, although none concerns it. The history would leave it behind."""
 MAX_LABELLED = 100_000
 """The most rows in a range of labels whose changes are read. Sorting more would hold up the heartbeats."""
 
@@ -498,6 +501,11 @@ def encoded(request: object) -> bytes:
 def answer_decoder(request: Request) -> Callable[[Buffer], Any]:
     """Return the function that decodes the answer to a request."""
     return _decode_delivered if type(request) is Deliver else unpack
+
+
+def store_id(member_ids: Iterable[str]) -> str:
+    """Return the id of the store that these blank members form. Programs that create it at once agree on it."""
+    return hashlib.sha256(" ".join(sorted(member_ids)).encode()).hexdigest()[:32]
 
 
 def _check_members(members: Membership) -> None:

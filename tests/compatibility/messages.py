@@ -35,12 +35,11 @@ from laila.pools import record_format
 from laila.pools.backend import ChangePage, NamedChange
 from laila.pools.entries import record_header
 from laila.replication import commands, protocol
+from laila.replication.commands import Change, LabelChange
 from laila.replication.links import to_wire
-from laila.replication.member.label_changes import LabelChange
 from laila.replication.protocol import Missing, Pieces
 from laila.replication.raft.core import HardState
 from laila.replication.raft.messages import LogEntry, Message
-from laila.replication.storage.history import Change
 from laila.replication.storage.table import Header
 from laila.stores.rows import VersionSummary
 from laila.system.files.mounts import Mount

@@ -27,8 +27,17 @@ from laila.replication.links import pieces_from_wire, to_wire
 from laila.replication.member.host import Reply, outcome_of
 from laila.replication.member.member import Member
 from laila.replication.member.replica import Replica
-from laila.replication.member.requests import store_id
-from laila.replication.protocol import ANY, Deliver, Found, Pieces, Request, Totals, answer_decoder, validated
+from laila.replication.protocol import (
+    ANY,
+    Deliver,
+    Found,
+    Pieces,
+    Request,
+    Totals,
+    answer_decoder,
+    store_id,
+    validated,
+)
 from laila.replication.raft.core import Raft
 from laila.replication.raft.messages import AppendRequest, MemberInfo, Message
 from laila.replication.storage import directory, former_members

@@ -46,7 +46,7 @@ def filled_table(path: Path) -> TableFile:
     table.seal(table.create(path), path, Header())
     opened = TableFile(path)
     for row in ROWS:
-        opened.put(row)
+        opened.replace(None, row)
     opened.commit()
     return opened
 

@@ -55,14 +55,14 @@ def logged(opened: TableFile) -> int:
 
 
 def test_holding_a_row_does_not_write_its_value_again(opened: TableFile) -> None:
-    opened.put(large := row(60_000))
+    opened.replace(None, large := row(60_000))
     logged(opened)
     opened.hold(large.key)
     assert logged(opened) < 5 * pages.PAGE
 
 
 def test_a_row_whose_anchor_was_removed_before_a_restart_is_due(opened: TableFile) -> None:
-    opened.put(held := row(10))
+    opened.replace(None, held := row(10))
     opened.hold(held.key)
     machine = StateMachine(opened, Mock(), Mock(), time.time)
     assert (machine.next_due, list(machine.due_keys(2.0))) == (held.expires, [held.key])
@@ -94,7 +94,7 @@ def test_changes_of_labels_that_were_trimmed_are_not_passed_over(opened: TableFi
 def test_a_step_removes_only_the_rows_for_which_there_is_space(opened: TableFile) -> None:
     rows = [row(1000) for _ in range(2000)]
     for stored in rows:
-        opened.put(stored)
+        opened.replace(None, stored)
     logged(opened)
     keys = [stored.key for stored in rows]
     assert removals_within(1 << 30, keys, opened).keys == tuple(keys)
@@ -106,7 +106,7 @@ def test_a_step_removes_only_the_rows_for_which_there_is_space(opened: TableFile
 
 def test_a_damaged_page_in_the_log_stops_a_checkpoint_before_it_begins(opened: TableFile) -> None:
     for _ in range(100):
-        opened.put(row(1000))
+        opened.replace(None, row(1000))
     opened.commit()
     before = opened.path.read_bytes()
     with Path(f"{opened.path}-wal").open("r+b") as log:

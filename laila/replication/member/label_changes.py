@@ -11,25 +11,14 @@ versions that had ended before it began. Any member that still has the history a
 
 from __future__ import annotations
 
-from typing import NamedTuple
-
 from laila.errors import HistoryCompacted
-from laila.replication.commands import Row
+from laila.replication.commands import LabelChange, Row
 from laila.replication.member.state_machine import StateMachine
 from laila.replication.protocol import MAX_LABELLED, LabelChanges
 from laila.replication.storage.history import Event, Position
 from laila.replication.storage.table import PAGE_BYTES, ROW_OVERHEAD
 
 PAGE_ROWS = 1000
-
-
-class LabelChange(NamedTuple):
-    """A write of a row, or without `row` its removal."""
-
-    key: bytes
-    revision: int
-    label: bytes
-    row: Row | None
 
 
 def next_page(machine: StateMachine, request: LabelChanges) -> tuple[list[LabelChange], bool] | str | None:

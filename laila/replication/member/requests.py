@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 import math
 import os
 from collections import Counter
@@ -30,6 +29,7 @@ from laila.replication.commands import (
     ALLOWED_LEVEL,
     MAX_PART,
     Adjust,
+    Change,
     Operation,
     Row,
     allowed_level,
@@ -48,7 +48,6 @@ from laila.replication.member.retention import SNAPSHOT, WRITE, ValueLease
 from laila.replication.member.status import creation_refusal, status_of, view_of
 from laila.replication.member.tasks import Task
 from laila.replication.member.turns import Turns
-from laila.replication.storage.history import Change
 from laila.replication.storage.snapshots import Snapshot, snapshot_ended
 from laila.replication.storage.table import Reader, Rows, TableDamaged
 from laila.replication.storage.values import Values
@@ -63,8 +62,6 @@ MAX_SNAPSHOTS = 32
 _POLLS = protocol.Changes, protocol.AwaitRow, protocol.AwaitLabels, protocol.GetForUpdate
 _TRANSFERS = protocol.Upload, protocol.Adopt, protocol.Fetch, protocol.Pull, protocol.Inspect
 """The requests that a member refuses while its disk hangs. Each would leave a thread behind that waits for it."""
-MAX_WATCH_LAG = 5000
-"""The revisions after which a waiting watcher reads, although none concerns it. The history would leave it behind."""
 _FEW_KEYS = 2
 """The most keys that are read at once. A larger read is a task, since it may take long and have a large answer."""
 _PROGRESS = 10 * timeouts.TICK
@@ -563,7 +560,7 @@ class Requests:
             nonlocal checked
             if self._member.leadership is not leadership:
                 return True
-            if self._table.header.revision > request.since + MAX_WATCH_LAG:
+            if self._table.header.revision > request.since + protocol.MAX_WATCH_LAG:
                 return True
             if self._machine.last_change <= checked:
                 return False
@@ -612,7 +609,9 @@ class Requests:
         membership = request.members
         self._check_addresses(member.address for member in membership)
         creates = (
-            not self._raft.log.last and not identity.epoch and store == store_id(one.id for one in membership)
+            not self._raft.log.last
+            and not identity.epoch
+            and store == protocol.store_id(one.id for one in membership)
         )
         recovers = store == identity.store != "" and epoch > identity.epoch
         if identity.store not in ("", store) or not (creates or recovers):
@@ -640,11 +639,6 @@ class Requests:
     def _check_addresses(self, addresses: Iterable[str]) -> None:
         for address in addresses:
             check_member_address(address, node=bool(self._host.node))
-
-
-def store_id(member_ids: Iterable[str]) -> str:
-    """Return the id of the store that these blank members form. Programs that create it at once agree on it."""
-    return hashlib.sha256(" ".join(sorted(member_ids)).encode()).hexdigest()[:32]
 
 
 def _check_parts(

@@ -110,6 +110,13 @@ class Sessions:
         self._changed.clear()
 
 
+def _steps_of(operations: Iterable[Operation]) -> Iterator[tuple[type[Operation], list[Any]]]:
+    """Yield the operations in lists of one kind."""
+    for kind, run in itertools.groupby(operations, type):
+        while step := list(itertools.islice(run, OPERATIONS_PER_STEP)):
+            yield kind, step
+
+
 class StateMachine:
     """The replicated state of one member. `wall` dates the versions in its history, which is not replicated.
 
@@ -249,32 +256,38 @@ class StateMachine:
         """Run a transaction. The comparisons come first, so nothing has been written when one of them fails."""
         operations = self._parts(transaction) if transaction.parts else transaction.operations
         deleted = 0
+        count = 0
         last_writes: dict[bytes, int] = {}
-        for count, operation in enumerate(operations, 1):
-            if isinstance(operation, Put):
-                publishes = self.changed_files or operation.key.startswith(FILE)
-                if decided is not None and count == len(transaction.operations) and not publishes:
-                    decided(Result(Status.COMMITTED, revision, deleted))
-                self._put(operation, revision, time)
-            elif isinstance(operation, IfRevision):
-                row = self.table.get(operation.key, value=False)
-                if operation.revision not in ((ABSENT,) if row is None else (row.revision, PRESENT)):
-                    return Result(Status.FAILED, revision)
-            elif isinstance(operation, IfNotWritten):
-                if operation.label not in last_writes:
-                    last_writes[operation.label] = self.table.last_write(operation.label)
-                    yield  # any number of rows may have the label
-                if last_writes[operation.label] > operation.revision:
-                    return Result(Status.FAILED, revision)
-            elif row := self.table.get(operation.key):
-                self._delete(row, revision)
-                deleted += 1
-            if not count % OPERATIONS_PER_STEP:
-                yield
+        for kind, step in _steps_of(operations):
+            # A transaction writes each key once, so the rows can be read ahead.
+            keys = [operation.key for operation in step] if kind is not IfNotWritten else []
+            rows = self.table.get_each(keys, values=kind is not IfRevision)
+            for operation in step:
+                count += 1
+                if isinstance(operation, Put):
+                    publishes = self.changed_files or operation.key.startswith(FILE)
+                    if decided is not None and count == len(transaction.operations) and not publishes:
+                        decided(Result(Status.COMMITTED, revision, deleted))
+                    self._put(operation, next(rows), revision, time)
+                elif isinstance(operation, IfRevision):
+                    row = next(rows)
+                    if operation.revision not in ((ABSENT,) if row is None else (row.revision, PRESENT)):
+                        return Result(Status.FAILED, revision)
+                elif isinstance(operation, IfNotWritten):
+                    if operation.label not in last_writes:
+                        last_writes[operation.label] = self.table.last_write(operation.label)
+                        yield  # any number of rows may have the label
+                    if last_writes[operation.label] > operation.revision:
+                        return Result(Status.FAILED, revision)
+                elif row := next(rows):
+                    self._delete(row, revision)
+                    deleted += 1
+                if not count % OPERATIONS_PER_STEP:
+                    yield
         return Result(Status.COMMITTED, revision, deleted)
 
-    def _put(self, put: Put, revision: int, time: float) -> None:
-        if not put.replace and self.table.get(put.key, value=False):
+    def _put(self, put: Put, old: Row | None, revision: int, time: float) -> None:
+        if old is not None and not put.replace:
             return
         expires = put.expires if put.ttl is None else time + put.ttl
         if expires == 0:
@@ -282,7 +295,7 @@ class StateMachine:
         row = Row(
             put.key, revision, put.size, put.digest, put.label, put.summary, expires, put.anchor, put.value
         )
-        old = self.table.put(row)
+        self.table.replace(old, row)
         self._note_change(put.key, old, revision, put.label, removed=False)
         if old is not None and old.label != put.label:
             self._release(old.label)

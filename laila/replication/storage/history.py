@@ -13,7 +13,7 @@ import apsw
 
 from laila.errors import HistoryCompacted
 from laila.replication import timeouts
-from laila.replication.commands import Row
+from laila.replication.commands import Change, Row
 
 MAX_REVISIONS = 100_000
 MAX_BYTES = 64 << 20
@@ -54,14 +54,6 @@ SELECT revision, key, label, FALSE, id FROM versions WHERE (revision, key) >= (:
 UNION ALL SELECT ended, key, label, TRUE, id FROM versions WHERE left_range AND (ended, key) >= (:revision, :key)
 ORDER BY 1, 2 LIMIT :limit
 """
-
-
-class Change(NamedTuple):
-    """A write of a key at a revision. `row` is None for a removal."""
-
-    key: bytes
-    revision: int
-    row: Row | None
 
 
 class Position(NamedTuple):

@@ -275,6 +275,17 @@ class Reader:
             return [], False
         return _answer(self._execute(_GET_MANY if values else _STAT_MANY, (apsw.carray(tuple(keys)),)))
 
+    def get_each(self, keys: Sequence[bytes], *, values: bool) -> Iterator[Row | None]:
+        """Yield what `get` returns for each key, in a third of its time. Only a page of them is in memory at once."""
+        if len(keys) <= 2:  # too few for that
+            yield from (self.get(key, value=values) for key in keys)
+            return
+        start = 0
+        while start < len(keys):
+            page, _ = self.page_of_keys(keys[start:], values=values)
+            yield from (fields and tuple.__new__(Row, fields) for fields in page)
+            start += len(page)
+
     def page_of_range(self, start: bytes, end: bytes) -> Rows:
         """Return the first rows of `scan`."""
         return _answer(self._execute(_SCAN, (start, end)))
@@ -344,23 +355,20 @@ class TableFile(Reader):
         self.history = history.History(self.database)
         self._saved_header = self.header.pack()
 
-    def put(self, row: Row) -> Row | None:
-        """Write a row, and return the one that it replaces."""
+    def replace(self, old: Row | None, row: Row) -> None:
+        """Write a row in place of the one that its key has now."""
         key, revision, size, digest, label, summary, expires, anchor, value = row
-        stored = self._execute(_GET, (key,)).fetchone()
         checksum = checksum_of(row[:8])
-        if stored is None:
+        if old is None:
             self._count(key, 1, size, checksum)
             self._execute(INSERT, (*row, checksum))
-            return None
-        old = verified(stored)
-        self._count(key, 0, size - old.size, checksum ^ stored[9])
+            return
+        self._count(key, 0, size - old.size, checksum ^ checksum_of(old[:8]))
         if (old.label, old.anchor) == (label, anchor) and old.expires is expires is None:
             # SQLite leaves an index alone only if the statement names none of its columns.
             self._execute(_UPDATE, (revision, size, digest, summary, value, checksum, key))
         else:
             self._execute(INSERT, (*row, checksum))
-        return old
 
     def delete(self, row: Row) -> None:
         self._count(row.key, -1, -row.size, checksum_of(row[:8]))

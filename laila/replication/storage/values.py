@@ -132,10 +132,14 @@ class Values:
     def digests(self) -> list[bytes]:
         return [bytes.fromhex(path.name) for path in self.directory.glob("[0-9a-f]" * 64)]
 
+    def open(self, digest: bytes) -> int:
+        """Return a descriptor for reading a value. Raises OSError."""
+        return os.open(self.path(digest), READING)
+
     def read(self, digest: bytes, offset: int, size: int) -> bytes | None:
         """Return a piece of a value, or None if its file is missing or unreadable."""
         try:
-            with closing(os.open(self.path(digest), READING)) as descriptor:
+            with closing(self.open(digest)) as descriptor:
                 return os.pread(descriptor, size, offset)
         except OSError as error:
             if error.errno not in _DAMAGE:

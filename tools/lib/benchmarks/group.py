@@ -54,7 +54,8 @@ class Plan:
     def settings(self) -> dict[str, str]:
         """Return the environment variables for every contender process."""
         path = os.pathsep.join(str(one) for one in (self.build, Path(__file__).resolve().parents[1]) if one)
-        return {"HOME": self.home, "TMPDIR": self.home, "PYTHONPATH": path}
+        # An installed package has its bytecode, so a checkout must be allowed to write it.
+        return {"HOME": self.home, "TMPDIR": self.home, "PYTHONPATH": path, "PYTHONDONTWRITEBYTECODE": ""}
 
     def start(self, facts: Facts, module: str, *args: object, **variables: str) -> Child:
         """Start a module of this package in a contender's environment, with extra environment variables."""
