@@ -47,7 +47,7 @@ def _upgrade_lines(report: Mapping[str, Any]) -> list[str]:
         is_finished = min(filter(None, levels)) < (report["level"] or 0)
         advice = "upgrade the older ones" if is_finished else "complete the upgrade, or roll it back"
         return [f"the members run different versions; {advice}"]
-    if report["level"] and None not in levels and min(levels) > report["level"]:
+    if report["level"] and None not in levels and min(levels) > report["allowed_level"]:
         return [
             "all members are upgraded, and can be rolled back until you run `laila replicas finish-upgrade`"
         ]

@@ -48,9 +48,14 @@ def fetch(pool: Pool, nickname: str | None, references: Sequence[str]) -> list[E
     records = _fetch_directly(pool, references)
     if None not in records:
         return records
-    keys = pool.index.find(references, [record is not None for record in records])
+    present = [record is not None for record in records]
+    missing = [reference for reference, is_present in zip(references, present, strict=True) if not is_present]
+    if len(references) <= MAX_NICKNAMES and not any("@" in reference for reference in missing):
+        require_found(references, records, nickname)  # there is no other place to look
     if pool.transactional:  # all are read in one state
-        records = [None] * len(keys)
+        present = pool.contains_many(references)
+        records = [None] * len(references)
+    keys = pool.index.find(references, present)
     others = [key for key, record in zip(keys, records, strict=True) if key and record is None]
     found = dict(zip(others, pool.get_many(others), strict=True))
     records = [record or found.get(key or "") for key, record in zip(keys, records, strict=True)]

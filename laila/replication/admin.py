@@ -95,7 +95,8 @@ class Admin:
         Returns:
             A JSON-serializable dictionary. `quorum` says whether there is a leader, and `ok` whether all members are
             up to date, have all values, and reach each other. `replicas` has a row for each member. `level` is the
-            store's compatibility level, and `mixed_versions` says whether the members run different versions.
+            store's compatibility level, and `allowed_level` the one that it takes by itself when a call needs that.
+            `mixed_versions` says whether the members run different versions.
 
         Raises:
             NotFound: All replicas answer, and none has a store.
@@ -127,6 +128,7 @@ class Admin:
             "quorum": quorum,
             "ok": ok,
             "level": known.get("level"),
+            "allowed_level": max(known.get("level", 1), known.get("allowed_level", 1)),
             "mixed_versions": len({row["version"] for row in rows if row["version"]}) > 1,
             "replicas": rows,
         }

@@ -9,8 +9,9 @@ the types keep every number that is computed from them within SQLite's integers,
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from enum import IntEnum
+from functools import partial
 from typing import Annotated, Any, NamedTuple
 
 import msgpack
@@ -84,6 +85,10 @@ class Row(NamedTuple):
     expires: float | None = None
     anchor: bytes | None = None
     value: bytes | None = None
+
+
+row_of: Callable[[Sequence[Any]], Row] = partial(tuple.__new__, Row)
+"""Makes a row of its fields, in half the time of `Row._make`."""
 
 
 class Change(NamedTuple):

@@ -196,6 +196,8 @@ def _services() -> Iterator[Sample]:
         ),
         VersionedRequest.write({"key": "version"}, [("key", Encoded(b"head"))]),
         VersionedRequest.forget({"key": "version"}, ["key"], missing_ok=True),
+        VersionedRequest(versions.LIST, "prefix", limit=1),
+        VersionedRequest(versions.FORGET_PREFIX, "prefix"),
     ]
     for versioned in requests:
         yield Sample(

@@ -6,13 +6,14 @@ import json
 import subprocess
 import sys
 from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from laila import ReplicatedPool
-from laila.errors import LailaError, QuorumLost
+from laila import ReplicatedPool, connect, constant
+from laila.errors import LailaError, QuorumLost, UpgradeRequired
 from laila.version import LEVEL, VERSION, full_version
 from tests.compatibility import next_release
 from tests.compatibility.next_release import NEXT_VERSION
@@ -179,6 +180,12 @@ def test_no_call_fails_during_an_upgrade_from_the_previous_release(nodes: Nodes,
 
     for node in [start_with(node, old_program) for node in cluster]:
         node.ready()
+    with connect(address_of(cluster, "alpha"), secret=nodes.secret) as connection:
+        connection.memorize(constant(1, nickname="old/entry")).wait()
+        assert connection.remember(connection.keys(prefix="old/").data).data == [1]
+        for call in (connection.remember, connection.forget, partial(connection.keys, limit=1)):
+            with pytest.raises(UpgradeRequired, match=r"runs laila 0\.1\.0"):
+                call(prefix="old/").wait()
     settings = "env", f"LAILA_STORE={address_of(cluster, 'alpha')}", f"LAILA_SECRET_FILE={nodes.secret_file}"
     older = [*settings, f"PYTHONPATH={previous}", sys.executable, "-P"]
     under_two_clients(operate, older, [*settings, sys.executable, "-P"], tmp_path)
@@ -213,6 +220,8 @@ def test_a_request_that_a_node_is_too_old_for_names_both_versions(nodes: Nodes) 
 def test_an_upgrade_is_finished_only_when_all_members_have_it(nodes: Nodes) -> None:
     processes = Processes(nodes)
     first, second, last = processes.cluster
+    assert "rolled back" not in processes.replicas("status"), "a new store has no upgrade to finish"
+    processes.finish()
     assert "nothing to finish" in processes.finish()
     for node in (first, second):
         assert node.stop() == 0

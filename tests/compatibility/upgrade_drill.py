@@ -71,6 +71,7 @@ def run_drill(deployment: Deployment, directory: Path) -> None:
         deployment.finish()
         require(is_next=True, level=LEVEL + 1)
 
+    deployment.finish()  # a new store begins one level lower
     under_two_clients(operate, deployment.python(is_next=False), deployment.python(is_next=True), directory)
 
 

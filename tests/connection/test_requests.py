@@ -9,6 +9,8 @@ pytestmark = [pytest.mark.real, pytest.mark.parametrize("store", ["replicas"], i
 VERBS = {
     "memorize": (lambda cluster, _: cluster.memorize(constant(1, nickname="entry")).wait(), ["Write"]),
     "remember": (lambda cluster, _: cluster.remember("entry").wait(), ["Get"]),
+    "remember a list": (lambda cluster, _: cluster.remember(["entry"] * 3).wait(), ["Get"]),
+    "remember a prefix": (lambda cluster, _: cluster.remember(prefix="ent").wait(), ["Labelled"]),
     "exists": (lambda cluster, _: cluster.exists("entry").wait(), ["Get", "Get"]),
     "forget": (lambda cluster, key: cluster.forget(key).wait(), ["Get", "Get", "Get", "Write"]),
     "update by id": (lambda cluster, key: cluster.update(key, abs), ["GetForUpdate", "Write"]),

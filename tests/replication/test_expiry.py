@@ -18,6 +18,7 @@ from laila.replication.client import Client
 from laila.replication.commands import ABSENT, PRESENT
 from laila.replication.member import expiry, requests
 from laila.replication.protocol import ANY
+from laila.replication.single_reads import totals
 from laila.replication.storage.table import TableFile
 from tests.replication.cluster import EPOCH, Cluster
 from tests.replication.programs import connect, put
@@ -111,7 +112,7 @@ def test_a_read_overtakes_those_that_depend_on_all_rows(world: Cluster) -> None:
     begin_expiry(world)
     counts: list[int] = []
     world.start_program(back_up)
-    world.start_program(lambda: counts.append(connect(world).totals(b"c")[0]))
+    world.start_program(lambda: counts.append(totals(connect(world), b"c")[0]))
     world.start_program(lambda: counts.append(len(connect(world).scan(b"c", bool))))
     world.pass_time(0.3)
     assert read(world, DUE[-1]) is None
@@ -148,7 +149,7 @@ def test_puts_whose_deadline_has_passed_starve_no_read(world: Cluster) -> None:
     for _ in range(24):
         world.start_program(put_late)
     world.pass_time(0.5)
-    assert world.run_program(lambda: connect(world).totals(b"c"), seconds=1) == (0, 0)
+    assert world.run_program(lambda: totals(connect(world), b"c"), seconds=1) == (0, 0)
 
 
 def test_waiting_requests_are_refused_when_the_leader_loses_its_quorum(world: Cluster) -> None:

@@ -21,6 +21,7 @@ from laila.replication.commands import Put, Row, Transaction
 from laila.replication.member.footprint import footprint_of, removals_within, rows_within
 from laila.replication.member.state_machine import StateMachine
 from laila.replication.protocol import ANY
+from laila.replication.single_reads import totals
 from laila.replication.storage import pages, table
 from laila.replication.storage.history import Position
 from laila.replication.storage.table import Header, TableFile
@@ -142,7 +143,7 @@ def test_reads_do_not_wait_for_the_end_of_a_long_expiry(world: Cluster) -> None:
         machine.disk.full = "new files"
     totals = member(head(world)).machine.table.header.totals
     world.until(lambda: totals[b"e"][0] < 2000, "nothing expired")
-    assert world.run_program(lambda: connect(world).totals(b"e"))[0]
+    assert world.run_program(lambda: totals(connect(world), b"e"))[0]
     assert world.run_program(lambda: connect(world).scan(b"e", bool))
     assert read(world, b"e1999") is None
     assert totals[b"e"][0]
@@ -162,7 +163,7 @@ def test_requests_wait_for_all_steps_of_an_expiry_on_a_large_disk(
         client = pool.backend.client
         put(client, dict.fromkeys(keys, b""), expires=deadline)
         now[0] = deadline + 1
-        assert not (client.totals(b"e")[0] if then == "count" else client.scan(b"e", bool))
+        assert not (totals(client, b"e")[0] if then == "count" else client.scan(b"e", bool))
 
 
 def test_followers_that_gather_entries_do_not_run_out_of_space(world: Cluster) -> None:

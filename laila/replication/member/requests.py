@@ -59,7 +59,7 @@ MAX_TASKS = 64
 """The most requests that use the disk or other members at once."""
 MAX_POLLS = 10_000
 MAX_SNAPSHOTS = 32
-_POLLS = protocol.Changes, protocol.AwaitRow, protocol.AwaitLabels, protocol.GetForUpdate
+_POLLS = protocol.Changes, protocol.AwaitRow, protocol.AwaitLabels, protocol.GetForUpdate, protocol.NextChange
 _TRANSFERS = protocol.Upload, protocol.Adopt, protocol.Fetch, protocol.Pull, protocol.Inspect
 """The requests that a member refuses while its disk hangs. Each would leave a thread behind that waits for it."""
 _FEW_KEYS = 2
@@ -479,7 +479,7 @@ class Requests:
     def _totals(self, reply: Reply, request: protocol.Totals) -> None:
         self._member.lead().read(reply, None, lambda: dict(self._table.header.totals))
 
-    def _next_change(self, reply: Reply, request: protocol.NextChange) -> None:
+    async def _next_change(self, reply: Reply, request: protocol.NextChange) -> Any:
         def read() -> Change | str | None:
             rows = {key: self._table.get(key) for key in request.keys}
             if request.after is None:
@@ -491,7 +491,11 @@ class Requests:
             except HistoryCompacted as error:
                 return error.message
 
-        self._member.lead().read(reply, scope_of_keys(request.keys), read)
+        # A change after a given one is committed. Only the answer that there is none needs a quorum's word.
+        if request.after is not None and await self._is_up_to_date() and isinstance(change := read(), Change):
+            return self._table.header.revision, change
+        scope = scope_of_keys(request.keys)
+        return await self._tasks.answer_of(lambda reply: self._member.lead().read(reply, scope, read))
 
     async def _changes(self, reply: Reply, request: protocol.Changes) -> tuple[int, list[bytes] | None]:
         leadership = self._member.lead()

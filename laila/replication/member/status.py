@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from laila.replication import timeouts
+from laila.replication.commands import ALLOWED_LEVEL, allowed_level
 from laila.replication.member.clock import time_bounds
 from laila.replication.member.host import Host
 from laila.replication.member.member import Member
@@ -60,6 +61,7 @@ def status_of(member: Member, host: Host) -> dict[str, Any]:
         "software": full_version(),
         "level": header.level,
         "supported_level": LEVEL,
+        "allowed_level": allowed_level(member.machine.table.get(ALLOWED_LEVEL)),
         "time": latest_time,
         "earliest_time": earliest_time,
         "last_index": raft.log.last,

@@ -21,7 +21,7 @@ from typing import Any
 import apsw
 
 from laila.errors import HistoryCompacted, UpgradeRequired
-from laila.replication.commands import Row, pack, unpack
+from laila.replication.commands import Row, pack, row_of, unpack
 from laila.replication.raft.log import Applied
 from laila.replication.raft.messages import membership_from_wire
 from laila.replication.storage import history, pages
@@ -283,7 +283,7 @@ class Reader:
         start = 0
         while start < len(keys):
             page, _ = self.page_of_keys(keys[start:], values=values)
-            yield from (fields and tuple.__new__(Row, fields) for fields in page)
+            yield from (fields and row_of(fields) for fields in page)
             start += len(page)
 
     def page_of_range(self, start: bytes, end: bytes) -> Rows:
