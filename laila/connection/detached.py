@@ -9,25 +9,19 @@ from __future__ import annotations
 import contextlib
 import queue
 import sys
-import threading
-from collections import deque
 from collections.abc import Callable
 from contextvars import Context
 from functools import partial
 from typing import Any, TypeVar
 
-from laila.system.runtime import forks
 from laila.system.runtime.activity import Abandoned, Activity, stop_if_abandoned, wake_if_abandoned
 from laila.system.runtime.deadlines import Deadline
+from laila.system.runtime.idle_threads import IdleThreads
 
 T = TypeVar("T")
 
-_LINGER = 1.0
-"""Seconds for which a thread waits for another request."""
 _LONGEST_SLEEP = 60.0
-_idle: deque[queue.SimpleQueue[Callable[[], None]]] = deque()
-"""The inboxes of the threads that have nothing to do, the most recent last."""
-forks.in_child(_idle.clear)
+_threads = IdleThreads("laila-table")
 
 
 def run_detached(request: Callable[[], T], deadline: Deadline, silence: Callable[[], Exception]) -> T:
@@ -67,29 +61,6 @@ def _start(work: Callable[[], None]) -> None:
         work()
         return
     try:
-        _idle.pop().put(work)
-    except IndexError:
-        inbox: queue.SimpleQueue[Callable[[], None]] = queue.SimpleQueue()
-        inbox.put(work)
-        try:
-            threading.Thread(target=_serve, args=(inbox,), name="laila-table", daemon=True).start()
-        except RuntimeError:  # no thread can be started, as when the interpreter is exiting
-            work()
-
-
-def _serve(inbox: queue.SimpleQueue[Callable[[], None]]) -> None:
-    while (work := _next_work(inbox)) is not None:
+        _threads.start(work)
+    except RuntimeError:  # no thread can be started, as when the interpreter is exiting
         work()
-        del work  # it may hold a large value
-        _idle.append(inbox)
-
-
-def _next_work(inbox: queue.SimpleQueue[Callable[[], None]]) -> Callable[[], None] | None:
-    with contextlib.suppress(queue.Empty):
-        return inbox.get(timeout=_LINGER)
-    with contextlib.suppress(ValueError):
-        _idle.remove(inbox)
-        return None
-    with contextlib.suppress(queue.Empty):  # a caller has just taken the inbox, and may have been interrupted
-        return inbox.get(timeout=_LONGEST_SLEEP)
-    return None
