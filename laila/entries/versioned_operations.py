@@ -363,12 +363,15 @@ def _keys_of(request: VersionedRequest) -> list[str]:
 def _current(
     request: VersionedRequest, keys: Sequence[str], pools: Sequence[Pool], reading: Reading
 ) -> VersionedAnswer | None:
+    if request.is_for_update and len(pools) == 1 and isinstance(backend := pools[0].backend, Transactional):
+        found, reservation = reading(partial(backend.read_for_update, keys, request.seconds))
+        if found is None:
+            return None
+        return VersionedAnswer(found[0], found[2], found[1], reservation=reservation)
     for key in keys:
         for pool in pools:
-            reader: Callable[[str], tuple[Encoded, str] | None] = pool.get_versioned
-            if request.is_for_update and isinstance(pool.backend, Transactional):
-                reader = partial(pool.backend.read_for_update, seconds=request.seconds)
-            current, reservation = reading(partial(pool.changes.read_unless, reader, key, request.version))
+            read = partial(pool.changes.read_unless, pool.get_versioned, key, request.version)
+            current, reservation = reading(read)
             if current is not None:
                 record, version = current
                 return (

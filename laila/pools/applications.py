@@ -120,6 +120,10 @@ class ApplicationBackend(Backend, BatchRemoving, Searchable, Shared):
     def keys(self) -> list[str]:
         return list(self.keys_named(""))
 
+    def keys_with(self, text: str) -> Iterable[str]:
+        require_open(self)
+        return list(_own_keys(self._application, self._whole.keys_with(text)))
+
     def keys_named(self, prefix: str) -> Iterable[str]:
         require_open(self)
         if isinstance(self._whole, Searchable):

@@ -220,6 +220,10 @@ class Backend(ABC):
     def keys(self) -> list[str]:
         """Return all keys."""
 
+    def keys_with(self, text: str) -> Iterable[str]:
+        """Return at least the keys that contain a text. A database picks them out itself."""
+        return self.keys()
+
     @abstractmethod
     def measure(self, *, sizes: bool) -> Usage:
         """Count the records. Their size is needed only with `sizes`, since it may take much longer to find."""
@@ -399,8 +403,11 @@ class Transactional(Versioned):
         """Run `work` until its reads hold when its writes are committed. Return its result, and their version."""
 
     @abstractmethod
-    def read_for_update(self, key: str, seconds: float) -> tuple[Encoded, str] | None:
-        """Return a record and its version, after waiting up to this long for others who are updating it."""
+    def read_for_update(self, keys: Sequence[str], seconds: float) -> tuple[str, Encoded, str] | None:
+        """Return the first of up to two keys that exists, with its record and its version.
+
+        It waits up to `seconds` for others who are updating that.
+        """
 
     @abstractmethod
     def next_change(self, keys: Sequence[str], after: str | None) -> KeyChange:

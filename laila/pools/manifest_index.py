@@ -684,7 +684,7 @@ def _present_lists(pool: Pool, ids: Sequence[str]) -> dict[str, list[str]]:
 
 def _lists(pool: Pool) -> dict[str, set[str]]:
     """Return the lists of all manifests, by key."""
-    keys = [key for key in pool.backend.keys() if MEMBERS in key and selects(key, f"{MEMBERS}=")]  # noqa: SIM118
+    keys = [key for key in pool.backend.keys_with(MEMBERS) if MEMBERS in key and selects(key, f"{MEMBERS}=")]
     return {key: set(held) for key, held in _read_lists(pool, keys).items()}
 
 

@@ -113,6 +113,8 @@ def _without_digest(reference: str) -> str:
 
 
 def exist(pool: Pool, references: Sequence[str]) -> list[bool]:
+    if pool.transactional and len(references) == 1 and (ids := ids_of_nicknames(references)):
+        return [any(pool.contains_many([*references, *ids.values()]))]  # as in `_fetch_directly`
     return [key is not None for key in pool.index.find(references, pool.contains_many(references))]
 
 

@@ -241,11 +241,15 @@ class WriteRequest(Request, frozen=True):
 
 
 class GetForUpdate(WriteRequest, frozen=True, tag="get_for_update"):
-    """Reads a row after waiting up to `seconds` for its session's turn. It needs WRITE, since it delays writers."""
+    """Reads a row after waiting up to `seconds` for its session's turn. It needs WRITE, since it delays writers.
+
+    If the key has no row, that of `otherwise` is read.
+    """
 
     key: Key
     session: Token
     seconds: Seconds
+    otherwise: Key | None = None
 
 
 class Upload(WriteRequest, frozen=True, tag="upload"):

@@ -236,6 +236,9 @@ class PostgresBackend(ServerBackend, BatchRemoving, Searchable, Tagged, TagListi
     def keys(self) -> list[str]:
         return self._keys("")
 
+    def keys_with(self, text: str) -> list[str]:
+        return self._keys("AND position($2::bytea in key) > 0", text.encode())
+
     def keys_named(self, prefix: str) -> list[str]:
         return self._keys("AND name <> '' AND name >= $2 AND name < $3", *name_range(prefix))
 

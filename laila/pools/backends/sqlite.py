@@ -179,6 +179,9 @@ class SqliteBackend(Backend, BatchRemoving, Searchable, Shared, TagListing):
     def keys(self) -> list[str]:
         return self._keys("SELECT key FROM records")
 
+    def keys_with(self, text: str) -> list[str]:
+        return self._keys("SELECT key FROM records WHERE instr(key, ?) > 0", text.encode())
+
     def keys_named(self, prefix: str) -> list[str]:
         return self._keys("SELECT key FROM records WHERE name >= ? AND name < ?", *name_range(prefix))
 

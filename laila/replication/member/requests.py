@@ -440,10 +440,17 @@ class Requests:
         return None
 
     async def _get_for_update(self, reply: Reply, request: protocol.GetForUpdate) -> tuple[int, Row | None]:
-        scope = scope_of_keys([request.key])
-        await self._tasks.answer_of(lambda reply: self._member.lead().read(reply, scope, lambda: None))
-        await self._turns.take(request.key, request.session, request.seconds)
-        return self._table.header.revision, self._table.get(request.key)
+        def first_present() -> bytes:
+            if request.otherwise is None or self._table.get(request.key, value=False) is not None:
+                return request.key
+            return request.otherwise
+
+        scope = scope_of_keys([request.key, *filter(None, [request.otherwise])])
+        _, key = await self._tasks.answer_of(
+            lambda reply: self._member.lead().read(reply, scope, first_present)
+        )
+        await self._turns.take(key, request.session, request.seconds)
+        return self._table.header.revision, self._table.get(key)
 
     def _scan(self, reply: Reply, request: protocol.Scan) -> Task[Any]:
         scope = scope_of_range(self._table, request.start, request.end)
