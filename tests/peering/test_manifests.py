@@ -259,16 +259,16 @@ def test_a_manifest_that_is_memorized_during_the_forget_of_another_program_is_wh
     shared, listed, go_on = laila.constant("shared"), threading.Event(), threading.Event()
     waiting = threading.Event()
 
-    def paused() -> list[str]:
-        found = list(keys())
+    def paused(text: str) -> list[str]:
+        found = list(keys(text))
         listed.set()
         assert go_on.wait(60)
         return found
 
     with SqlitePool(tmp_path / "pool") as janitor, SqlitePool(tmp_path / "pool") as trainer:
         old = save("old", janitor, shared=shared)
-        keys = janitor.backend.keys
-        monkeypatch.setattr(janitor.backend, "keys", paused)
+        keys = janitor.backend.keys_with
+        monkeypatch.setattr(janitor.backend, "keys_with", paused)
         forgetting = old.forget(pool=janitor)
         assert listed.wait(60)
         get_many = trainer.backend.read
