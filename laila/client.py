@@ -20,6 +20,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from laila.connection.calls import take_step
 from laila.connection.dispatcher import Dispatcher
 from laila.connection.node_table import NodeTable
 from laila.connection.opening import TableSource, is_store_address, open_pool
@@ -30,7 +31,7 @@ from laila.connection.uwsgi import rest_before_fork
 from laila.coordination.application_table import table_of
 from laila.entries.call_future import CallFuture
 from laila.entries.memory_api import MemoryApi
-from laila.entries.versioned_calls import VersionedFuture
+from laila.entries.versioned_calls import Steps, VersionedFuture
 from laila.errors import BadConfig, BadValue, Closed, LailaError, UnknownPeer
 from laila.net.link_future import log_unread_failures
 from laila.pools.base import Pool
@@ -325,15 +326,23 @@ class Connection(MemoryApi, TableSource, Closable):
     # -- the verbs --
 
     def _call(self, future: CallFuture, pool: Any, arguments: Any) -> None:
+        if future.series is not None:
+            take_step(future, arguments)
+            return
         if pool is not None or future.persist or self._closed:
             self._refuse(pool)
         self._dispatcher().submit(future, arguments)
 
     def _call_versioned(self, future: VersionedFuture, pool: Any) -> None:
+        future.resumes = True
+        self._call(future, pool, None)
+
+    def _call_series(self, future: CallFuture, pool: Any, steps: Steps[Any]) -> None:
+        from laila.entries.series import Series  # most programs do not need it
+
         if pool is not None or self._closed:
             self._refuse(pool)
-        future.resumes = True
-        self._dispatcher().submit(future)
+        self._dispatcher().submit(future, begin=Series(future, steps).advance)
 
     def _refuse(self, pool: object) -> None:
         self._require_open()

@@ -343,7 +343,7 @@ def _remember_prefix(arguments: argparse.Namespace) -> None:
 
     request = prefix_calls.first_request(arguments.prefix, None, None, values=True)
     with values_on_disk(), _peer(arguments) as peer:
-        for call in prefix_calls.reading((peer, arguments.pool), request, print_entries):
+        for call in prefix_calls.reading(prefix_calls.Source(peer, arguments.pool), request, print_entries):
             _await(call, arguments.timeout)
     if arguments.json:
         print(f'{"" if count else opening}], "count": {count}}}')

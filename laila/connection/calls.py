@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import sys
 import threading
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from enum import Enum, auto
 from itertools import chain
 from typing import TYPE_CHECKING, Any, Protocol
@@ -41,10 +42,13 @@ class Stage(Enum):
     """A link has it."""
     POLLING = auto()
     """It is a wait on a pool, which reads whenever there may be news."""
+    IN_STEPS = auto()
+    """It is a series, whose steps are calls of their own."""
 
 
 class CallOwner(Protocol):
     def wait_for(self, call: Call, until: float | None) -> None: ...
+    def take_step(self, series: Call, future: CallFuture, arguments: Any) -> None: ...
     def cancel(self, call: Call) -> None: ...
     def take_back(self, call: Call, error: LailaError) -> bool: ...
 
@@ -59,6 +63,9 @@ class Call:
         error: Why its last attempt has failed.
         must_run_alone: Whether a group commit has left it out.
         before: The unfinished calls that it must not overtake.
+        author: The thread or the asyncio task that has made a write or a listing.
+        begin: Takes the first step of a series. The series has the place in the order, and the deadline, for all steps.
+        step: The latest step of a series.
     """
 
     __slots__ = (
@@ -66,7 +73,9 @@ class Call:
         "_owner",
         "activity",
         "arguments",
+        "author",
         "before",
+        "begin",
         "claim",
         "deadline",
         "error",
@@ -75,6 +84,7 @@ class Call:
         "has_own_timeout",
         "is_barrier",
         "is_cancelled",
+        "is_listing",
         "is_wait",
         "link",
         "must_run_alone",
@@ -83,12 +93,19 @@ class Call:
         "replaced",
         "retries_end",
         "stage",
+        "step",
         "thread",
         "writes",
     )
 
     def __init__(
-        self, owner: CallOwner, future: CallFuture, arguments: Any, deadline: Deadline, has_own_timeout: bool
+        self,
+        owner: CallOwner,
+        future: CallFuture,
+        arguments: Any,
+        deadline: Deadline,
+        has_own_timeout: bool,
+        begin: Callable[[], None] | None = None,
     ) -> None:
         self._owner = owner
         self.future = future
@@ -102,7 +119,15 @@ class Call:
         if isinstance(future, VersionedFuture):
             self.is_wait = future.long_poll
             self.is_barrier = future.request.do == FORGET_PREFIX
+        self.begin = begin
+        self.step: Call | None = None
+        self.is_listing = begin is not None or (future.op is KEYS and future.series is None)
+        """Whether it reads entries that it does not name. It follows all writes.
+
+        Only its author's writes follow it, or a long listing would stop all writers of a program.
+        """
         self.thread = threading.get_ident()
+        self.author = (_current_task() or self.thread) if self.writes or self.is_listing else None
         self.claim: Any = new_mutex()
         self.stage = Stage.NEW
         self.error: LailaError | None = None
@@ -125,7 +150,9 @@ class Call:
         """The ids of its entries. A call that is alone never needs them."""
         if self._keys is None:
             future = self.future
-            if not isinstance(future, VersionedFuture):
+            if self.begin is not None or future.series is not None:
+                self._keys = frozenset()
+            elif not isinstance(future, VersionedFuture):
                 self._keys = frozenset(resolve_ids(future.ids, nicknames=future.op is not MEMORIZE))
             else:
                 self._keys = frozenset(future.request.ids)
@@ -159,7 +186,9 @@ class Call:
     def must_follow(self, earlier: Call) -> bool:
         if earlier.is_wait or not (self.writes or earlier.writes):
             return False
-        if self.future.op is KEYS or self.is_barrier or earlier.is_barrier:
+        if earlier.is_listing:
+            return earlier.author == self.author
+        if self.is_listing or self.is_barrier or earlier.is_barrier:
             return True
         return not self.keys.isdisjoint(earlier.keys)
 
@@ -174,6 +203,18 @@ class Call:
         return self._owner.take_back(self, error)
 
 
+def take_step(future: CallFuture, arguments: Any) -> None:
+    """Start the next step of a series, unless that has been given up. A connection that is closing takes it too."""
+    assert future.series is not None
+    if isinstance(series := future.series.driver, Call):
+        series._owner.take_step(series, future, arguments)
+
+
+def _current_task() -> object:
+    asyncio = sys.modules.get("asyncio")
+    return None if asyncio is None or asyncio._get_running_loop() is None else asyncio.current_task()
+
+
 class EntryOrder:
     """Which calls a new one must not overtake. Reads of an entry run together, and each write alone.
 
@@ -185,10 +226,12 @@ class EntryOrder:
         self._last_write: dict[str, Call] = {}
         self._reads: dict[str, set[Call]] = {}
         """Those that have entered since the last write."""
+        self._listings: dict[object, set[Call]] = {}
+        """By their authors."""
         self._barrier: Call | None = None
 
     def delays(self, call: Call) -> bool:
-        if not self._writes and not self._reads:
+        if not self._writes and not self._reads and not self._listings:
             return False
         earlier = list(self._before_all(call))
         for key in call.keys:
@@ -205,6 +248,8 @@ class EntryOrder:
         before.update(self._before_all(call))
         if call.is_barrier:
             self._barrier = call
+        if call.is_listing:
+            self._listings.setdefault(call.author, set()).add(call)
         if call.writes:
             self._writes.add(call)
             for key in call.keys:
@@ -217,17 +262,23 @@ class EntryOrder:
 
     def _before_all(self, call: Call) -> Iterable[Call]:
         """Return the calls that one must follow, whichever entries they name. Any thread may ask."""
-        if call.is_barrier:
-            return [*list(self._writes), *chain.from_iterable(map(list, list(self._reads.values())))]
-        if call.future.op is KEYS:
+        if call.is_listing:
             return list(self._writes)
-        barrier = self._barrier
-        return () if barrier is None else (barrier,)
+        earlier = list(self._listings.get(call.author, ()))
+        if call.is_barrier:
+            earlier += [*list(self._writes), *chain.from_iterable(map(list, list(self._reads.values())))]
+        elif (barrier := self._barrier) is not None:
+            earlier.append(barrier)
+        return earlier
 
     def leave(self, call: Call) -> None:
         if self._barrier is call:
             self._barrier = None
         self._writes.discard(call)
+        if call.is_listing and (listings := self._listings.get(call.author)) is not None:
+            listings.discard(call)
+            if not listings:
+                del self._listings[call.author]
         for key in call.keys:
             if self._last_write.get(key) is call:
                 del self._last_write[key]

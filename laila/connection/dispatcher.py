@@ -120,15 +120,17 @@ class Dispatcher:
 
     # ---- in a program's thread: every step is complete in itself ----
 
-    def submit(self, future: CallFuture, arguments: Any = None) -> None:
-        """Start a call. Raises Closed."""
+    def submit(
+        self, future: CallFuture, arguments: Any = None, begin: Callable[[], None] | None = None
+    ) -> None:
+        """Start a call, or with `begin` a series. Raises Closed."""
         if len(self._calls) + len(self._new) > MAX_UNFINISHED:
             self._await_room()
         if self._end_reason:
             raise Closed(self._end_reason)
-        call = self._call_for(future, arguments)
+        call = self._call_for(future, arguments, begin)
         habit = self._habit
-        is_deferred = habit.waits and not call.is_wait
+        is_deferred = habit.waits and not call.is_wait and begin is None
         habit.waits = False
         self._was_used = True
         self._new[call] = None
@@ -137,7 +139,7 @@ class Dispatcher:
         if call.writes and interrupts.follows_ctrl_c():
             self._must_finish.set()  # Ctrl-C abandons only the calls that were made before it
 
-    def _call_for(self, future: CallFuture, arguments: Any) -> Call:
+    def _call_for(self, future: CallFuture, arguments: Any, begin: Callable[[], None] | None) -> Call:
         own = None
         if isinstance(future, VersionedFuture):
             own = future.timeout
@@ -146,7 +148,7 @@ class Dispatcher:
                 patience = self._timeout if seconds >= MAX_HOLD else min(self._timeout, GRACE)
                 return Call(self, future, None, Deadline(seconds + patience, patience), seconds < MAX_HOLD)
         if own is None:
-            return Call(self, future, arguments, Deadline(self._timeout, self._timeout), False)
+            return Call(self, future, arguments, Deadline(self._timeout, self._timeout), False, begin)
         seconds = max(own, min(self._timeout, GRACE))
         return Call(self, future, arguments, Deadline(seconds, min(seconds, self._timeout)), True)
 
@@ -192,7 +194,7 @@ class Dispatcher:
                 if self._groups < _MAX_GROUPS or not self._is_awake:  # otherwise the end of a commit wakes it
                     self._wake()
                 future.block(None)
-            elif call.stage is _NEW and call.thread == threading.get_ident():
+            elif call.stage is _NEW and call.begin is None and call.thread == threading.get_ident():
                 call.deadline.run_request(self._run_in_caller, call)
         if not future.done:
             self._wake()
@@ -261,6 +263,9 @@ class Dispatcher:
             if not earlier.future.done and call.must_follow(earlier):
                 return True
         return True  # the dispatcher has seen it
+
+    def take_step(self, series: Call, future: CallFuture, arguments: Any) -> None:
+        self._tell(self._take_step, series, Call(self, future, arguments, series.deadline, False))
 
     def cancel(self, call: Call) -> None:
         self._tell(self._cancel, call)
@@ -377,6 +382,14 @@ class Dispatcher:
         self._calls[call] = None
         self._next_expiry = min(self._next_expiry, call.deadline.ends)
 
+    def _take_step(self, series: Call, step: Call) -> None:
+        if self._has_ended:  # which has failed the series
+            return
+        series.step = step
+        step.stage = Stage.BEHIND
+        self._enter(step)
+        self._release(step)
+
     def _put_behind(self, call: Call, earlier: Call) -> None:
         call.before.add(earlier)
         earlier.followers.append(call)
@@ -427,6 +440,12 @@ class Dispatcher:
             call = ready[0]
             if call.future.done:
                 ready.popleft()
+                continue
+            if call.begin is not None:
+                ready.popleft()
+                call.stage = Stage.IN_STEPS
+                self._follow(call)
+                call.begin()
                 continue
             if call.writes:
                 self.route.prepare_write()
@@ -658,7 +677,7 @@ class Dispatcher:
                 self._give_up(call, self._timeout_of(call))
 
     def _ends_by_itself(self, call: Call) -> bool:
-        if call in self._with_callers:
+        if call in self._with_callers or call.step in self._calls:
             return True
         if (
             call.stage is Stage.WITH_WORKER
@@ -690,6 +709,8 @@ class Dispatcher:
         if call not in self._with_workers:  # otherwise it may still take effect, so it keeps its place
             self._forget(call)
         future._run_callbacks()
+        if call.step is not None:
+            self._cancel(call.step)
 
     def _cancel(self, call: Call) -> None:
         call.is_cancelled = True  # if a link is just handing it back, it is not sent again

@@ -34,7 +34,7 @@ class CallFuture(RequestFuture):
 
     _unlisted = (
         "abandon answered answered_in_batch at_risk entries failed ids keep named op persist plural progressed "
-        "progressed_at long_poll read service stored"
+        "progressed_at long_poll read series service stored"
     )
     __slots__ = (
         "_retained",
@@ -47,6 +47,8 @@ class CallFuture(RequestFuture):
         "plural",
     )
 
+    series: CallFuture | None = None
+    """The call of which this one is a step; see series.py."""
     _retained: list[Encoded | bytes]
     """After `data` has handed out the answer's memory: each small record, and the head of each large one."""
 

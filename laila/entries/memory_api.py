@@ -624,7 +624,7 @@ class MemoryApi(HtmlRepr, ABC):
 
         request = prefix_calls.first_request(prefix, after, limit, values=values)
         start = prefix_calls.read_pages if values else prefix_calls.list_pages
-        future = start((place[0]._pinned(), place[1]), request)
+        future = start(place[0]._pinned(), place[1], request)
         collect(future)
         return future
 
@@ -642,7 +642,7 @@ class MemoryApi(HtmlRepr, ABC):
         pool: Any,
         nickname: str | None,
         request: VersionedRequest,
-        kind: type[VersionedFuture] = VersionedFuture,
+        kind: Callable[[VersionedRequest, str | None], VersionedFuture] = VersionedFuture,
         at_risk: Sequence[Entry] = (),
         timeout: float | None = None,
     ) -> VersionedFuture:
@@ -658,6 +658,12 @@ class MemoryApi(HtmlRepr, ABC):
             if not future.done:
                 future.reject(error)
         return future
+
+    def _call_series(self, future: CallFuture, pool: Any, steps: Steps[Any]) -> None:
+        """Start a call that takes several requests."""
+        from laila.entries.series import Series  # a connection does not need it to start
+
+        Series(future, steps).start(self)
 
     def _pinned(self) -> MemoryApi:
         """The node for a series of calls, which must not follow a change of the active policy."""

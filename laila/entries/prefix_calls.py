@@ -6,37 +6,46 @@ holds more than a page: each asks for the next names, and others then fetch the 
 
 from __future__ import annotations
 
-import time
+import sys
 from collections.abc import Callable, Iterator, Sequence
-from typing import Any
+from functools import partial
+from typing import Any, NamedTuple
 
 from laila.codec import Buffer, Encoded
 from laila.entries.call_future import CallFuture, ListingFuture
 from laila.entries.versioned_calls import Steps, VersionedFuture
 from laila.entries.versioned_operations import LIST, VersionedRequest
-from laila.errors import BadValue, EntryNotFound, LailaError, ProtocolError
-from laila.net.futures import Future
+from laila.errors import BadValue, EntryNotFound, ProtocolError
 from laila.net.wire.messages import KEYS, REMEMBER, unpack
 from laila.pools.backend import START, EntrySummary, Page, Position, check_key
 from laila.pools.entries import Entry
+from laila.pools.ids import is_uuid
 from laila.pools.listing import EntryKey, check_prefix, listed_name, rows_from_wire
 from laila.system.memory.buffers import writable
 
 _BATCH = 1000
 _BATCH_BYTES = 8 << 20
-_TURN = 1.0
-"""Seconds for which a waiting thread follows one request before it looks at the series again."""
 _BEYOND_EVERY_KEY = "\U0010ffff"
 
-Location = tuple[Any, Any]
-"""A `MemoryApi`, and a pool there."""
 Deliver = Callable[[dict[str, Encoded]], object]
+
+
+class Source(NamedTuple):
+    """A `MemoryApi`, a pool there, and the call whose steps read from it, if there is one."""
+
+    node: Any
+    pool: Any
+    series: CallFuture | None = None
 
 
 class PageFuture(VersionedFuture):
     """The future of one page. Its `data` is a `Page`."""
 
-    __slots__ = ()
+    __slots__ = ("series",)
+
+    def __init__(self, series: CallFuture | None, request: VersionedRequest, nickname: str | None) -> None:
+        super().__init__(request, nickname)
+        self.series = series
 
     @property
     def what(self) -> str:
@@ -57,6 +66,16 @@ class PageFuture(VersionedFuture):
         return value
 
 
+class _ValuesFuture(CallFuture):
+    """The future of those values of a page that did not come with it."""
+
+    __slots__ = ("series",)
+
+    def __init__(self, series: CallFuture | None, keys: Sequence[str]) -> None:
+        super().__init__(REMEMBER, keys, True)
+        self.series = series
+
+
 class RemovalFuture(VersionedFuture):
     """The future of `forget` with a prefix."""
 
@@ -70,46 +89,6 @@ class RemovalFuture(VersionedFuture):
         CallFuture.reject(self, error, callbacks)  # it has no condition, and may be repeated
 
 
-class _Series:
-    """Drives a future whose steps are several calls. Each begins in the thread that has completed the one before."""
-
-    def __init__(self, future: CallFuture, steps: Steps[Any]) -> None:
-        self._future = future
-        self._steps = steps
-        self._current: Future = future
-
-    def start(self) -> CallFuture:
-        self._future.driver = self
-        self._advance()
-        return self._future
-
-    def _advance(self, _: object = None) -> None:
-        try:
-            while (step := next(self._steps)).done:
-                pass
-        except StopIteration as end:
-            self._future.resolve(end.value)
-        except LailaError as error:
-            self._future.reject(error)
-        except BaseException as error:  # no later step will end the future
-            self._future.reject(error)
-            self._future._observed = True
-            raise
-        else:
-            self._current = step
-            self._future.progressed(time.monotonic())
-            step.add_done_callback(self._advance)
-            step.detach()
-
-    def drive(self, future: Future, deadline: float | None) -> None:
-        while not future.done and (deadline is None or time.monotonic() < deadline):
-            until = time.monotonic() + _TURN
-            if self._current.done:  # another thread is about to take the next step
-                future.block(time.monotonic() + _TURN / 1000)
-            else:  # it refuses to wait where that would never end
-                self._current._wait_until(until if deadline is None else min(until, deadline))
-
-
 def first_request(prefix: object, after: object, limit: object, *, values: bool) -> VersionedRequest:
     """Return the request for the first page. Raises BadValue."""
     check_prefix(prefix)
@@ -121,58 +100,68 @@ def first_request(prefix: object, after: object, limit: object, *, values: bool)
     elif isinstance(after, Entry):
         position = Position(listed_name(after.global_id, after.nickname), after.global_id)
     elif isinstance(after, str):
+        if is_uuid(after):
+            raise BadValue(
+                f"after= takes a nickname, such as that of a page's last key, but {after} is an id"
+            )
         position = Position(after, _BEYOND_EVERY_KEY)
     elif after is not None:
         raise BadValue(f"after= takes the last key or entry of a page, or a nickname, not {after!r:.80}")
     for text in (str(prefix), *position):
         check_key(text)
+    if limit is not None and limit > sys.maxsize:  # no pool has that many, and no message has such a number
+        limit = None
     return VersionedRequest(LIST, str(prefix), after=position, limit=limit, values=values)
 
 
-def _send_page(place: Location, request: VersionedRequest) -> VersionedFuture:
-    node, pool = place
-    future: VersionedFuture = node._send(pool, None, request, PageFuture)
+def _send_page(source: Source, request: VersionedRequest) -> VersionedFuture:
+    future: VersionedFuture = source.node._send(
+        source.pool, None, request, partial(PageFuture, source.series)
+    )
     return future
 
 
-def list_pages(place: Location, request: VersionedRequest) -> CallFuture:
+def list_pages(node: Any, pool: Any, request: VersionedRequest) -> CallFuture:
     """Start `keys` with a limit or a position."""
+    future = ListingFuture(KEYS, (), True)
 
     def steps() -> Steps[list[Any]]:
         rows: list[Any] = []
         following: VersionedRequest | None = request
         while following is not None:
-            yield (page := _send_page(place, following))
+            yield (page := _send_page(Source(node, pool, future), following))
             rows += page.data.items
             following = _next_request(request, page.data, len(rows))
         return rows
 
-    return _Series(ListingFuture(KEYS, (), True), steps()).start()
+    node._call_series(future, pool, steps())
+    return future
 
 
-def read_pages(place: Location, request: VersionedRequest) -> CallFuture:
+def read_pages(node: Any, pool: Any, request: VersionedRequest) -> CallFuture:
     """Start `remember` with a prefix."""
     future = CallFuture(REMEMBER, [], True)
 
     def steps() -> Steps[list[Encoded]]:
         records: dict[str, Encoded] = {}
-        yield from reading(place, request, records.update)
+        yield from reading(Source(node, pool, future), request, records.update)
         future.ids = list(records)
         future.named = future.ids
         future.count = len(records)
         return writable(records.values(), shared=False)
 
-    return _Series(future, steps()).start()
+    node._call_series(future, pool, steps())
+    return future
 
 
-def reading(place: Location, request: VersionedRequest, deliver: Deliver) -> Steps[None]:
+def reading(source: Source, request: VersionedRequest, deliver: Deliver) -> Steps[None]:
     """The steps that pass the records under a prefix to a function, in order, and a few megabytes at a time."""
     count = 0
     following: VersionedRequest | None = request
     while following is not None:
-        yield (page := _send_page(place, following))
+        yield (page := _send_page(source, following))
         for batch, unread in _batches(page.data):
-            yield from _completing(place, batch, unread)
+            yield from _completing(source, batch, unread)
             count += len(batch)
             deliver(batch)
         following = _next_request(request, page.data, count)
@@ -202,12 +191,11 @@ def _batches(page: Page) -> Iterator[tuple[dict[str, Any], list[str]]]:
     yield dict(page.items[start:]), unread
 
 
-def _completing(place: Location, batch: dict[str, Any], unread: Sequence[str]) -> Steps[None]:
+def _completing(source: Source, batch: dict[str, Any], unread: Sequence[str]) -> Steps[None]:
     """Put the records of listed keys into a batch, and drop the keys that have been removed since."""
-    node, pool = place
     while unread:
-        future = CallFuture(REMEMBER, unread, True)
-        node._call(future, pool, unread)
+        future = _ValuesFuture(source.series, unread)
+        source.node._call(future, source.pool, unread)
         yield future
         error = future.exception
         if error is None:

@@ -43,7 +43,7 @@ def checked_nickname_id(nickname: str) -> str:
     if (len(nickname) == 36 or ":" in nickname or "@" in nickname) and resolve_global_id(
         nickname
     ) != entry_id:
-        if _is_uuid(nickname):
+        if is_uuid(nickname):
             raise BadValue(
                 f"{nickname!r} cannot be a nickname, because a UUID stands for an id; add a prefix, as in "
                 f"'job-{nickname}'"
@@ -111,7 +111,7 @@ _SELECTOR = (
 )
 
 
-def _is_uuid(text: str) -> bool:
+def is_uuid(text: str) -> bool:
     # Several times as fast as a pattern.
     return len(text) == 36 and text.isascii() and text.encode().translate(_DIGITS_TO_ZERO) == _NIL_UUID
 
@@ -174,29 +174,29 @@ def resolve_global_id(reference: str, *, evolution: int | None = None) -> str:
     name, selector = split_reference(reference) if "@" in reference else (reference, "")
     if ":" in name:
         name = without_scope(name)
-    if not _is_uuid(name):
+    if not is_uuid(name):
         name = nickname_id(name.encode(errors="replace").decode())
     return name + (selector if evolution is None else f"{EVOLUTION}{evolution}")
 
 
 def may_be_nickname(reference: str) -> bool:
     name, selector = split_reference(reference)
-    return not _is_uuid(name) and not selector.startswith((DIGEST, COPY))
+    return not is_uuid(name) and not selector.startswith((DIGEST, COPY))
 
 
 def is_node_id(text: str) -> bool:
     """Whether a string has the form of a node's id."""
-    return _is_uuid(text) and text[14] == "8"
+    return is_uuid(text) and text[14] == "8"
 
 
 def is_random_id(text: str) -> bool:
     """Whether a string is a UUID of version 4, whoever has made it."""
-    return _is_uuid(text) and text[14] == "4"
+    return is_uuid(text) and text[14] == "4"
 
 
 def is_generated_id(text: str) -> bool:
     """Whether a string has the form of a `random_id`, so that no caller has chosen it as a name."""
-    return text.startswith(_GENERATED, 11) and _is_uuid(text)
+    return text.startswith(_GENERATED, 11) and is_uuid(text)
 
 
 def resolve_ids(references: Sequence[str], *, nicknames: bool) -> Sequence[str]:
@@ -206,6 +206,6 @@ def resolve_ids(references: Sequence[str], *, nicknames: bool) -> Sequence[str]:
         return references if entry_id == only else [only, entry_id]
     names = [split_reference(reference)[0] for reference in references if "@" in reference]
     if nicknames and len(references) <= MAX_NICKNAMES:
-        others = (split_reference(reference)[0] for reference in references if not _is_uuid(reference))
+        others = (split_reference(reference)[0] for reference in references if not is_uuid(reference))
         names += map(resolve_global_id, others)
     return [*references, *set(names).difference(references)] if names else references

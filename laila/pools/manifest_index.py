@@ -199,10 +199,18 @@ def is_manifest(pool: Pool, key: str) -> bool:
     return any(pool.backend.find(list(_pointers([key]))))
 
 
-def remove(pool: Pool, keys: Sequence[str], manifests: Mapping[str, list[str]], *, missing_ok: bool) -> int:
+def remove(
+    pool: Pool,
+    keys: Sequence[str],
+    manifests: Mapping[str, list[str]],
+    *,
+    missing_ok: bool,
+    unnamed: bool = False,
+) -> int:
     """Remove these keys and claims, and return how many there were.
 
     `manifests` has the references of manifests to remove, each with its leaves. Leaves of other manifests are kept.
+    With `unnamed`, a manifest among the keys takes along what its replacement would.
     Raises EntryNotFound for one that was replaced, unless `missing_ok`; Busy, Corrupt, and the errors of the pool.
     """
     pointers = _pointers(map(_key_of, keys))
@@ -210,6 +218,10 @@ def remove(pool: Pool, keys: Sequence[str], manifests: Mapping[str, list[str]], 
     by_id = set(compress(pointers.values(), pool.backend.find(list(pointers))))
     if not by_id and not manifests:
         return _delete_asked(pool, keys)
+    if unnamed:
+        present = _present_lists(pool, list(by_id))
+        with after_change(pool.backend):
+            _release(pool, present, _Held(present.values()).items, ())
     with _locked(pool) as renew:
         # First sort the lists: those of these very manifests, those of earlier ones under their ids, and the others.
         lists = _lists(pool)

@@ -140,8 +140,13 @@ def _by_manifest(references: Sequence[str]) -> dict[str, list[str]]:
     return groups
 
 
-def forget(pool: Pool, nickname: str | None, references: Sequence[str], missing_ok: bool) -> int:
-    """Remove entries, and return how many there were. After EntryNotFound, nothing has been removed."""
+def forget(
+    pool: Pool, nickname: str | None, references: Sequence[str], missing_ok: bool, *, unnamed: bool = False
+) -> int:
+    """Remove entries, and return how many there were. After EntryNotFound, nothing has been removed.
+
+    With `unnamed`, the entries without a nickname that only these manifests lead to go too, and are not counted.
+    """
     members = _by_manifest(references)
     ids = [reference for group in members.values() for reference in group]
 
@@ -158,7 +163,7 @@ def forget(pool: Pool, nickname: str | None, references: Sequence[str], missing_
             ]
             for manifest, group in members.items()
         }
-        return manifest_index.remove(view, found.pop(""), found, missing_ok=missing_ok)
+        return manifest_index.remove(view, found.pop(""), found, missing_ok=missing_ok, unnamed=unnamed)
 
     return pool.atomically(remove, frees_space=True)
 

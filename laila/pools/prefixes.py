@@ -91,6 +91,6 @@ def forget_prefix(pool: Pool, nickname: str, prefix: str) -> int:
         for start in range(0, len(items), _REMOVED_AT_ONCE):
             keys = [key for key, _ in items[start : start + _REMOVED_AT_ONCE]]
             with after_change(pool.backend, removed):
-                removed += operations.forget(pool, nickname, keys, missing_ok=True)
+                removed += operations.forget(pool, nickname, keys, missing_ok=True, unnamed=True)
             checkpoint()
     return removed

@@ -34,6 +34,58 @@ def test_a_removal_keeps_its_order_with_calls_that_nobody_waits_for(store):
             assert (read.data, removal.data, missing.data) == ("before", 30, False)
 
 
+@pytest.mark.parametrize("write", ["prefix", "names", "memorize"])
+def test_later_writes_do_not_overtake_a_read_of_several_requests(store, write, monkeypatch):
+    monkeypatch.setattr("laila.entries.prefix_calls._BATCH", 2)
+    values = {f"inbox/{number}": os.urandom(70_000) for number in range(8)}
+    with store.connect() as connection:
+        connection.memorize([constant(value, nickname=name) for name, value in values.items()])
+        read = connection.remember(prefix="inbox/")
+        listed = connection.keys(prefix="inbox/")
+        if write == "memorize":
+            later = connection.memorize(constant(b"", nickname="inbox/7"))
+        else:
+            later = (
+                connection.forget(prefix="inbox/") if write == "prefix" else connection.forget(list(values))
+            )
+        later.wait()
+        assert read.done
+        assert read.data == list(values.values())
+        assert [key.nickname for key in listed.data] == list(values)
+        connection.forget(prefix="inbox/").wait()
+
+
+def test_a_listing_does_not_hold_up_the_writes_of_other_threads_and_tasks(store, monkeypatch):
+    async def write(connection):
+        await connection.memorize(constant(1, nickname="beside"))
+
+    async def main(connection):
+        read = connection.remember(prefix="never/")
+        await asyncio.create_task(write(connection))
+        await asyncio.to_thread(asyncio.run, write(connection))
+        assert not read.done
+        read.driver.cancel(read)
+        with pytest.raises(errors.DeadlineExceeded):
+            await read
+
+    monkeypatch.setattr("laila.entries.series.Series.advance", lambda *_: None)
+    with store.connect() as connection:
+        asyncio.run(main(connection))
+
+
+def test_closing_waits_for_a_read_of_several_requests(store, monkeypatch):
+    monkeypatch.setattr("laila.entries.prefix_calls._BATCH", 2)
+    values = [os.urandom(70_000) for _ in range(8)]
+    with store.connect() as connection:
+        connection.memorize(
+            [constant(value, nickname=f"last/{at}") for at, value in enumerate(values)]
+        ).wait()
+        read = connection.remember(prefix="last/")
+        with pytest.raises(errors.BadValue, match="leave out pool="):
+            connection.remember(prefix="last/", pool="other")
+    assert read.data == values
+
+
 def test_reads_that_share_a_request_get_their_own_outcomes(store):
     async def main():
         return await asyncio.gather(*map(connection.remember, names), return_exceptions=True)

@@ -62,6 +62,7 @@ class Prefixes:
             assert api.remember(prefix=prefix, after=prefix + after).data == expected
         assert api.remember(prefix=prefix, after="!", limit=1).data == ["a"]
         assert api.remember(prefix=prefix, after="z").data == []
+        assert len(api.keys(prefix=prefix, limit=10**30).data) == 4
 
     def test_pages_of_all_entries_include_those_without_a_name(self, api, prefix):
         api.memorize([constant(number) for number in range(9)]).wait()
@@ -79,13 +80,19 @@ class Prefixes:
                 assert np.array_equal(read, array)
                 read[0] = -1
 
-    def test_a_removal_takes_histories_and_spares_what_a_manifest_has_elsewhere(self, api, prefix):
+    def test_a_removal_takes_histories_and_what_only_its_manifests_lead_to(self, api, prefix):
         first = variable(1, nickname=f"{prefix}counter")
-        member = constant("member")
-        for entry in (first, first.evolve(2), laila.manifest({"a": member}, nickname=f"{prefix}model")):
+        gone = [constant("unnamed"), variable("changing"), constant("nested")]
+        kept = [constant("named", nickname=f"x{prefix}"), constant("on its own"), constant("shared")]
+        inner = laila.manifest({"deep": gone[2]})
+        model = laila.manifest({"all": [*gone[:2], *kept], "inner": inner}, nickname=f"{prefix}model")
+        other = laila.manifest({"one": kept[2]}, nickname=f"x{prefix}model")
+        for entry in (first, first.evolve(2), kept[1], model, other):
             api.memorize(entry).wait()
         assert api.forget(prefix=prefix).data == 2
-        assert api.exists([first.reference, first.global_id, member.global_id]).data == [False, False, True]
+        removed = [first.reference, first.global_id, inner.global_id, *(entry.global_id for entry in gone)]
+        assert api.exists(removed).data == [False] * 6
+        assert api.remember([entry.global_id for entry in kept]).data == ["named", "on its own", "shared"]
 
     def test_a_coroutine_awaits_them(self, api, prefix):
         async def main():
@@ -108,6 +115,7 @@ class Prefixes:
             (lambda: api.keys(limit=0), "above 0"),
             (lambda: api.keys(limit=True), "above 0"),
             (lambda: api.keys(after=3), "last key or entry"),
+            (lambda: api.keys(after=str(uuid.uuid4())), "is an id"),
         ]:
             with pytest.raises(errors.BadValue, match=message):
                 call()

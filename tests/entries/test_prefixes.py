@@ -91,3 +91,14 @@ def test_a_node_refuses_an_empty_prefix_too(monkeypatch, tmp_path):
         with pytest.raises(errors.BadValue, match="every entry"):
             api.forget(prefix="").wait()
         assert api.remember(prefix="").data == ["a"]
+
+
+@pytest.mark.parametrize("grace", [None, 10.0])
+def test_a_policy_that_closes_waits_for_a_read_of_several_requests(grace, tmp_path, monkeypatch):
+    monkeypatch.setattr("laila.entries.prefix_calls._BATCH", 1)
+    policy = laila.Policy()
+    with SqlitePool(tmp_path / "pool") as pool:
+        policy.memorize([laila.constant(at, nickname=f"r/{at:02}") for at in range(50)], pool=pool).wait()
+        read = policy.remember(prefix="r/", pool=pool)
+        policy.close(grace)
+        assert read.data == list(range(50))
