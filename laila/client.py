@@ -31,9 +31,11 @@ from laila.connection.uwsgi import rest_before_fork
 from laila.coordination.application_table import table_of
 from laila.entries.call_future import CallFuture
 from laila.entries.memory_api import MemoryApi
+from laila.entries.series import Series
 from laila.entries.versioned_calls import Steps, VersionedFuture
 from laila.errors import BadConfig, BadValue, Closed, LailaError, UnknownPeer
 from laila.net.link_future import log_unread_failures
+from laila.net.network import drain_timeout
 from laila.pools.base import Pool
 from laila.pools.schemes import server_kind
 from laila.replication.addresses import DEFAULT_POOL, NodesAddress, is_node
@@ -42,7 +44,7 @@ from laila.system.closable import Closable
 from laila.system.display.prompt import Facts
 from laila.system.runtime import deadlines, reentry
 from laila.system.runtime.exits import at_exit_once, silence_daemon_threads
-from laila.system.runtime.forks import PerProcess, connected, notice_fork, unlocked_in_child
+from laila.system.runtime.forks import PerProcess, connected, finish_imports, notice_fork, unlocked_in_child
 from laila.trust.identity import client_identity
 from laila.trust.keyring import Keyring, Secret, cluster_keyring
 
@@ -253,9 +255,12 @@ class Connection(MemoryApi, TableSource, Closable):
             if self._pool is not None:
                 stack.callback(self._pool.close)
             stack.callback(self._dispatcher.close)
+            # Releasing only saves others the wait for a lease, so it is not worth the whole timeout in an outage.
+            patience = min(self.timeout, drain_timeout())
+            deadline = deadlines.Deadline(patience, patience)
             for part in parts:
                 if part is not None:
-                    stack.callback(part.close)
+                    stack.callback(deadline.run, part.close)
 
     def __repr__(self) -> str:
         return f"<Connection {self.address}{' closed' if self._closed else ''}>"
@@ -338,8 +343,6 @@ class Connection(MemoryApi, TableSource, Closable):
         self._call(future, pool, None)
 
     def _call_series(self, future: CallFuture, pool: Any, steps: Steps[Any]) -> None:
-        from laila.entries.series import Series  # most programs do not need it
-
         if pool is not None or self._closed:
             self._refuse(pool)
         self._dispatcher().submit(future, begin=Series(future, steps).advance)
@@ -427,3 +430,7 @@ def _table_of_new_connection(
     address: str, keyring: Keyring | None, identity_dir: Path | None
 ) -> RetryingTable:
     return Connection(address, secret=keyring, identity_dir=identity_dir)._table(create=False)
+
+
+# Hooks run in reverse. This one must come before that of `logging`, whose lock many imports need.
+os.register_at_fork(before=finish_imports)

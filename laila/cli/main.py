@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import errno
 import json
 import os
 import re
@@ -117,7 +118,11 @@ def main(argv: Sequence[str] | None = None) -> int:
         return 2 if isinstance(error, BadConfig | WeakSecret) else 1
     except KeyboardInterrupt:
         return 130
-    except BrokenPipeError:  # the reader of the output has closed it, as in `laila ls | head`
+    except OSError as error:
+        if error.errno in (errno.ENOSPC, errno.EDQUOT):
+            print(f"laila: the output is incomplete: {error.strerror}", file=sys.stderr)
+        elif not isinstance(error, BrokenPipeError):  # the reader has closed it, as in `laila ls | head`
+            raise
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         return 1
 

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, TypedDict, Unpack
 from laila.codec import Encoded
 from laila.entries.call_future import CallFuture, CopyFuture, ListingFuture
 from laila.entries.pool_operations import copies
+from laila.entries.series import Series
 from laila.entries.versioned_calls import (
     NOT_GIVEN,
     Default,
@@ -661,8 +662,6 @@ class MemoryApi(HtmlRepr, ABC):
 
     def _call_series(self, future: CallFuture, pool: Any, steps: Steps[Any]) -> None:
         """Start a call that takes several requests."""
-        from laila.entries.series import Series  # a connection does not need it to start
-
         Series(future, steps).start(self)
 
     def _pinned(self) -> MemoryApi:

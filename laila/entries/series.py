@@ -16,7 +16,7 @@ _TURN = 1.0
 """Seconds for which a waiting thread follows one request before it looks at the series again."""
 
 _nodes = WeakKeyDictionary[CallFuture, object]()
-"""The policy or the peer of each series."""
+"""The policy or the peer of each call that may have further requests to make."""
 
 
 class Series:
@@ -29,7 +29,7 @@ class Series:
 
     def start(self, node: object) -> None:
         """Take the first step on a policy or a peer. A connection takes it when the call's turn has come."""
-        _nodes[self._future] = node
+        keep_open(node, self._future)
         self._future.driver = self
         self.advance()
 
@@ -62,8 +62,13 @@ class Series:
                 self._current._wait_until(until if deadline is None else min(until, deadline))
 
 
+def keep_open(node: object, future: CallFuture) -> None:
+    """Have the closing of a policy or a peer wait for a call that makes its requests one after the other."""
+    _nodes[future] = node
+
+
 def finish_series(is_closing: Callable[[Any], bool], grace: float | None) -> float | None:
-    """Wait for the series of the nodes that are about to refuse further steps. Return what is left of `grace` seconds.
+    """Wait for the calls of `keep_open` on nodes that are about to close. Return what is left of `grace` seconds.
 
     With None, wait until they have made no progress for a few seconds.
     """

@@ -16,6 +16,7 @@ from collections.abc import Callable
 from functools import partial
 
 from laila.system.runtime import interrupts
+from laila.system.runtime.exits import has_main_thread_ended
 
 log = logging.getLogger("laila.peering")
 _CHECK_INTERVAL = 0.05
@@ -68,7 +69,7 @@ class WorkerThreads:
         """Run a call. Raises RuntimeError when there is no thread and none can be started, or when the program ends."""
         progress = self._progress
         with progress.lock:
-            is_late = not threading.main_thread().is_alive()
+            is_late = has_main_thread_ended()
             if progress.closed.is_set() or (is_late and not self._outlasts_main_thread):
                 raise RuntimeError("its worker threads were shut down")
             try:
@@ -148,7 +149,7 @@ def _delay_exit(progress: _Progress) -> None:
         if progress.finished != finished:
             finished = progress.finished
             progressed_at = time.monotonic()
-        if progress.must_finish.is_set() or threading.main_thread().is_alive():
+        if progress.must_finish.is_set() or not has_main_thread_ended():
             continue
         is_stuck = time.monotonic() > progressed_at + interrupts.patience()
         if is_stuck and interrupts.follows_ctrl_c():

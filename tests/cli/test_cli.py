@@ -283,8 +283,7 @@ def test_short_commands_import_nothing_heavy(command: str, tmp_path: Path) -> No
     )
     loaded = done.stderr.decode().splitlines()[-1].split()
     assert "argparse" in loaded
-    needed = ["apsw"] if command == "replicas status" else []  # it runs the members of directories itself
-    assert [name for name in f"{NEVER} {UNNEEDED[command]}".split() if name in loaded] == needed
+    assert [name for name in f"{NEVER} {UNNEEDED[command]}".split() if name in loaded] == []
 
 
 def test_lab_without_its_extra_names_the_extra(tmp_path: Path) -> None:
@@ -319,3 +318,16 @@ def test_closed_pipe_is_no_traceback(shell: Shell) -> None:
     )
     os.close(writer)
     assert (done.returncode, done.stderr) == (1, b"")
+
+
+def test_a_full_disk_under_the_output_is_no_traceback(shell: Shell) -> None:
+    shell.run("memorize", json.dumps("x" * 50_000), "--nickname", "long")
+    with Path("/dev/full").open("wb") as full:
+        command = [*LAILA, "remember", "--nickname", "long"]
+        done = subprocess.run(
+            command, env=environment(shell.env), stdout=full, stderr=subprocess.PIPE, check=False, timeout=60
+        )
+    assert (done.returncode, done.stderr) == (
+        1,
+        b"laila: the output is incomplete: No space left on device\n",
+    )

@@ -150,3 +150,16 @@ def test_a_watch_can_yield_names_without_values(nodes: Nodes, cluster: list[Runn
             _ = job.data
         shop.forget("jobs/1").wait()
         assert next(watch).removed
+
+
+def test_a_policy_that_closes_finishes_its_calls_on_a_replicated_pool(
+    nodes: Nodes, cluster: list[Running]
+) -> None:
+    address = f"laila://{cluster[0].address}/store"
+    policy = laila.Policy()
+    with laila.ReplicatedPool(address, secret=nodes.secret, policy=policy) as pool:
+        policy.memorize(constant(0, nickname="last"), pool=pool).wait()
+        calls = [policy.memorize(constant(number, nickname="last"), pool=pool) for number in range(20)]
+        calls.append(policy.forget(prefix="la", pool=pool))
+        policy.close(10.0)
+        assert [call.exception for call in calls] == [None] * 21

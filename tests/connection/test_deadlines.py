@@ -200,3 +200,13 @@ def test_a_lock_gives_a_silent_store_little_more_than_its_own_timeout(monkeypatc
         with pytest.raises(LockRefused):
             connection.lock("report").acquire(1)
     assert 2 <= allowed[0] <= 3
+
+
+def test_closing_in_an_outage_does_not_take_the_timeout(store):
+    with store.connect(timeout=120) as connection:
+        connection.agent().register()
+        connection.lock(uuid.uuid4().hex).acquire()
+        with store.paused():
+            began = time.monotonic()
+            connection.close()
+            assert time.monotonic() - began < 60

@@ -321,3 +321,49 @@ def test_many_tasks_wait_for_a_lock_in_a_few_threads(store):
 
     with store.connect() as holder, store.connect() as connection:
         assert max(asyncio.run(main())) < 2 * MAX_ASYNC_WAITERS
+
+
+def test_a_fork_waits_for_the_import_of_another_threads_first_call():
+    text = """
+import faulthandler, os, sys, threading, time, warnings, laila
+warnings.simplefilter("ignore")
+cluster = laila.connect("laila://127.0.0.1:1/cluster", secret=os.urandom(32).hex())
+is_importing = threading.Event()
+class Slow:
+    def find_spec(self, name, *_):
+        if name == "laila.stores.shared":
+            is_importing.set()
+            time.sleep(0.5)
+sys.meta_path.insert(0, Slow())
+threading.Thread(target=lambda: cluster.artifacts).start()
+is_importing.wait()
+if os.fork() == 0:
+    faulthandler.dump_traceback_later(30, exit=True)
+    cluster.artifacts
+    os._exit(0)
+sys.exit(os.wait()[1] != 0)
+"""
+    subprocess.run([sys.executable, "-c", text], check=True, timeout=120)
+
+
+def test_an_exception_at_any_line_does_not_end_the_main_thread():
+    """Before Python 3.13, one within `Thread.is_alive` does."""
+    text = """
+import sys, threading
+from laila.system.runtime.interrupts import follows_ctrl_c
+for line in range(40):
+    def trace(frame, event, _):
+        global line
+        line -= event == "line"
+        if line == -1:
+            raise KeyboardInterrupt
+        return trace
+    try:
+        sys.settrace(trace)
+        follows_ctrl_c()
+    except KeyboardInterrupt:
+        pass
+    sys.settrace(None)
+    assert threading.main_thread().is_alive()
+"""
+    subprocess.run([sys.executable, "-c", text], check=True, timeout=120)

@@ -105,6 +105,15 @@ def entries(connection):
     return work
 
 
+def prefixes(connection):
+    def work():
+        connection.memorize(constant(1, nickname="under/one")).wait()
+        assert connection.remember(prefix="under/").data == [1]
+        assert connection.forget(prefix="under/").data == 1
+
+    return work
+
+
 def locks(connection):
     def work():
         with connection.lock("report", timeout=8, ttl=600) as hold:  # its lease would outlast the test
@@ -153,7 +162,7 @@ def worker(connection):
 
 # For a worker, any other exception within the call of its function is the failure of a task.
 CASES = [(worker, KeyboardInterrupt)]
-CASES += itertools.product([entries, locks, artifacts, tasks], [TimeLimit, KeyboardInterrupt])
+CASES += itertools.product([entries, prefixes, locks, artifacts, tasks], [TimeLimit, KeyboardInterrupt])
 
 
 @pytest.mark.parametrize(("calls", "kind"), CASES)

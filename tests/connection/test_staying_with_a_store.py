@@ -149,7 +149,9 @@ def test_replicas_with_blank_disks_get_no_write_until_the_restore(nodes, cluster
             lose_disk(member)
         start(cluster)
         refusal_of(lambda: sell(shop))
-        assert {member.status()["replicas"][0]["rows"] for member in cluster} == {0}
+        assert {member.status()["replicas"][0]["rows"] for member in cluster} <= {0, 1}  # its level
+        with connect(nodes, cluster[0]) as newcomer:
+            assert newcomer.keys().data == []
         run(nodes, "backup", "restore", backup, "--store", address_of(cluster))
         wait_until(lambda: shop.remember("ticket").exception is None, "the client to move")
         assert shop.remember("ticket").data == saved

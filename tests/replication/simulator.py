@@ -32,7 +32,7 @@ from laila.lab.checkers import swaps
 from laila.lab.checkers.verdict import Verdict
 from laila.replication import batch, client, timeouts, window
 from laila.replication.admin import Admin
-from laila.replication.member import expiry, hedge, requests, retention, state_machine, transfers
+from laila.replication.member import expiry, hedge, retention, state_machine, transfers
 from laila.replication.protocol import ANY, OpenSnapshot
 from laila.replication.raft import leader
 from laila.replication.storage import history, table, wal
@@ -67,7 +67,6 @@ def small_limits(chance: random.Random) -> Iterator[None]:
         (transfers, {"MAX_WINDOW": 2 * piece}),
         (window, {"MIN_PIECE": piece // 4, "FULL_PIECE": piece, "MAX_WINDOW": 2 * piece}),
         (expiry, {"STEP_ROWS": 2}),
-        (requests, {"PAGE_BYTES": page}),
         (table, {"PAGE_BYTES": page}),
     ]
     with contextlib.ExitStack() as stack:

@@ -16,7 +16,7 @@ from laila.replication import protocol
 from laila.replication.batch import Batch, Value
 from laila.replication.client import Client
 from laila.replication.commands import ABSENT, PRESENT
-from laila.replication.member import expiry, requests
+from laila.replication.member import expiry
 from laila.replication.protocol import ANY
 from laila.replication.single_reads import totals
 from laila.replication.storage.table import TableFile
@@ -97,7 +97,7 @@ def test_a_call_of_several_requests_waits_only_for_its_own_rows(
     world: Cluster, monkeypatch: pytest.MonkeyPatch, call: str
 ) -> None:
     begin_expiry(world)
-    monkeypatch.setattr(requests, "PAGE_BYTES", 500)
+    monkeypatch.setattr("laila.replication.storage.table.PAGE_BYTES", 500)
     monkeypatch.setattr(protocol, "MAX_KEYS", 4)
     monkeypatch.setattr("laila.replication.batch.MAX_INLINE_OPERATIONS", 200)
     assert world.run_program(lambda: CALLS[call](connect(world)))

@@ -141,13 +141,13 @@ def test_reads_do_not_wait_for_the_end_of_a_long_expiry(world: Cluster) -> None:
     write(world, {b"e%04d" % number: bytes(100) for number in range(2000)}, ttl=10.0)
     for machine in world.machines.values():
         machine.disk.full = "new files"
-    totals = member(head(world)).machine.table.header.totals
-    world.until(lambda: totals[b"e"][0] < 2000, "nothing expired")
+    kept = member(head(world)).machine.table.header.totals
+    world.until(lambda: kept[b"e"][0] < 2000, "nothing expired")
     assert world.run_program(lambda: totals(connect(world), b"e"))[0]
     assert world.run_program(lambda: connect(world).scan(b"e", bool))
     assert read(world, b"e1999") is None
-    assert totals[b"e"][0]
-    world.until(lambda: not totals[b"e"][0], "the expiry did not end")
+    assert kept[b"e"][0]
+    world.until(lambda: not kept[b"e"][0], "the expiry did not end")
 
 
 @pytest.mark.parametrize("then", ["count", "list"])

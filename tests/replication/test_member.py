@@ -11,7 +11,7 @@ import pytest
 from laila.errors import HistoryCompacted, MembershipBusy
 from laila.replication import client, protocol, timeouts
 from laila.replication.commands import Delete, Status, Transaction
-from laila.replication.member import requests, retention, state_machine
+from laila.replication.member import retention, state_machine
 from laila.replication.protocol import ANY
 from laila.replication.raft.messages import MemberInfo
 from laila.replication.storage import history
@@ -197,7 +197,7 @@ def test_a_watch_of_an_absent_key_survives_large_writes_of_others(
 def test_a_waiting_watcher_is_not_left_behind_by_the_writes_of_others(
     world: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(requests, "MAX_WATCH_LAG", 2)
+    monkeypatch.setattr(protocol, "MAX_WATCH_LAG", 2)
     wait = protocol.AwaitLabels(ANY, b"nw/", b"nw0", write(world, {b"eother": b""}), 1.0)
     write(world, {b"eother": b""})
     assert world.ask(head(world), wait) is False
@@ -299,7 +299,7 @@ def test_a_power_loss_while_the_log_is_replaced_is_not_taken_for_damage(
 def test_a_read_of_several_pages_has_one_revision(
     world: Cluster, monkeypatch: pytest.MonkeyPatch, size: int
 ) -> None:
-    monkeypatch.setattr(requests, "PAGE_BYTES", 1 if size < len(LARGE) else 1 << 20)
+    monkeypatch.setattr("laila.replication.storage.table.PAGE_BYTES", 1 if size < len(LARGE) else 1 << 20)
     keys, writer = [b"e%d" % number for number in range(3)], connect(world)
 
     def overwrite() -> None:

@@ -10,7 +10,7 @@ from bisect import bisect_left
 
 from laila.replication.protocol import MAX_LABELLED
 from laila.replication.storage.history import Event, Position
-from laila.replication.storage.table import TableFile
+from laila.replication.storage.table import TableFile, positions
 
 _REVISION_BYTES = 8
 _MIN_PAGES = 4
@@ -44,7 +44,7 @@ class Listings:
         """Return `TableFile.written`. If this begins a long listing, remember its order."""
         if first.revision or not self._table.has_more_labelled(start, end, _MIN_PAGES * limit):
             return self._table.written(start, end, first, limit)
-        self._orders[start, end] = [_packed(*position) for position in self._table.positions(start, end)]
+        self._orders[start, end] = [_packed(*position) for position in positions(self._table, start, end)]
         while sum(map(len, self._orders.values())) > _MAX_ROWS:
             del self._orders[next(iter(self._orders))]
         return self.page(start, end, first, limit) or self._table.written(start, end, first, limit)

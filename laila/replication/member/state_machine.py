@@ -35,7 +35,7 @@ from laila.replication.member.listings import Listings
 from laila.replication.member.retention import WRITE, Retention
 from laila.replication.raft.log import Applied
 from laila.replication.raft.messages import LogEntry
-from laila.replication.storage.table import PAGE_BYTES, TableDamaged, TableFile, put_sessions
+from laila.replication.storage.table import PAGE_BYTES, TableDamaged, TableFile, get_each, put_sessions
 from laila.replication.storage.values import Values
 
 T = TypeVar("T")
@@ -261,7 +261,7 @@ class StateMachine:
         for kind, step in _steps_of(operations):
             # A transaction writes each key once, so the rows can be read ahead.
             keys = [operation.key for operation in step] if kind is not IfNotWritten else []
-            rows = self.table.get_each(keys, values=kind is not IfRevision)
+            rows = get_each(self.table, keys, values=kind is not IfRevision)
             for operation in step:
                 count += 1
                 if isinstance(operation, Put):

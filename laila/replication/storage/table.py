@@ -275,17 +275,6 @@ class Reader:
             return [], False
         return _answer(self._execute(_GET_MANY if values else _STAT_MANY, (apsw.carray(tuple(keys)),)))
 
-    def get_each(self, keys: Sequence[bytes], *, values: bool) -> Iterator[Row | None]:
-        """Yield what `get` returns for each key, in a third of its time. Only a page of them is in memory at once."""
-        if len(keys) <= 2:  # too few for that
-            yield from (self.get(key, value=values) for key in keys)
-            return
-        start = 0
-        while start < len(keys):
-            page, _ = self.page_of_keys(keys[start:], values=values)
-            yield from (fields and row_of(fields) for fields in page)
-            start += len(page)
-
     def page_of_range(self, start: bytes, end: bytes) -> Rows:
         """Return the first rows of `scan`."""
         return _answer(self._execute(_SCAN, (start, end)))
@@ -299,10 +288,6 @@ class Reader:
     def written(self, start: bytes, end: bytes, first: history.Position, limit: int) -> list[history.Event]:
         """Return the writes of the rows from the label `start` up to before `end`, from a position on."""
         return list(map(history.Event._make, self._execute(_WRITTEN, (start, end, *first, limit))))
-
-    def positions(self, start: bytes, end: bytes) -> Iterable[tuple[int, bytes]]:
-        """Yield the revision and the key of each row from the label `start` up to before `end`, in that order."""
-        yield from self._execute(_POSITIONS, (start, end))
 
     def has_more_labelled(self, start: bytes, end: bytes, count: int) -> bool:
         """Return whether more than this many rows have a label from `start` up to before `end`."""
@@ -331,6 +316,23 @@ class Reader:
         if any(checksum_of((id, state)) != checksum for id, state, checksum in stored):
             raise TableDamaged("a session does not match its checksum")
         return [(id, state) for id, state, _ in stored]
+
+
+def get_each(table: Reader, keys: Sequence[bytes], *, values: bool) -> Iterator[Row | None]:
+    """Yield what `Reader.get` returns for each key, in a third of its time. Only a page is in memory at once."""
+    if len(keys) <= 2:  # too few for that
+        yield from (table.get(key, value=values) for key in keys)
+        return
+    start = 0
+    while start < len(keys):
+        page, _ = table.page_of_keys(keys[start:], values=values)
+        yield from (fields and row_of(fields) for fields in page)
+        start += len(page)
+
+
+def positions(table: Reader, start: bytes, end: bytes) -> Iterable[tuple[int, bytes]]:
+    """Yield the revision and the key of each row from the label `start` up to before `end`, in that order."""
+    yield from table.database.execute(_POSITIONS, (start, end))
 
 
 def put_sessions(database: apsw.Connection, sessions: Iterable[Sequence[bytes]]) -> None:

@@ -36,13 +36,15 @@ class StoreBirth:
         if not (self._is_local or has_moved) and SYSTEM.now() < self._next_look:  # a look is a request
             return True
         now = SYSTEM.wall()
+        born_at = self._born_at  # before the look, since another thread may make the first write meanwhile
         found = _written_at(self._format_file)
-        if self._born_at is not None and found != self._born_at:
+        if born_at is not None and found != born_at:
             self._is_doubted |= self._is_local and (has_moved or found is None)
             if (found is None or self._is_doubted) and not self._was_restored():
                 self._next_look = -math.inf
                 return False
-        self._born_at = found
+        if found != born_at:
+            self._born_at = found
         self._is_doubted = False
         self._confirmed_at = now
         self._next_look = SYSTEM.now() + RECHECK

@@ -8,8 +8,10 @@ so its first call has the inherited objects make their locks once more.
 from __future__ import annotations
 
 import contextlib
+import importlib
 import os
 import threading
+import time
 import weakref
 from collections.abc import Callable
 from typing import Any, Generic, Protocol, TypeVar
@@ -22,6 +24,11 @@ FORKED = (
     "this process was forked, and the memory and the links of laila stay with its parent; "
     "use laila.connect, which survives a fork, or create a laila.Policy() here and call laila.add_peer again"
 )
+
+_IMPORTED_LATE = frozenset({"laila", "boto3", "botocore", "cryptography", "psycopg", "redis"})
+"""A fork does not wait for the imports of other packages, which may run for as long as the program."""
+_IMPORT_PATIENCE = 5.0
+_IMPORT_POLL = 0.005
 
 connected: weakref.WeakSet[Any] = weakref.WeakSet()
 """Objects with connections or locks. A forked child calls `leave_to_parent()` of each."""
@@ -151,6 +158,25 @@ def _leave_to_parent(owners: list[Any]) -> None:
     with contextlib.ExitStack() as calls:  # makes every call, even after one of them raised
         for owner in owners:
             calls.callback(owner.leave_to_parent)
+
+
+def finish_imports() -> None:
+    """Before a fork, wait for the late imports of other threads. In the child their locks would stay taken for ever.
+
+    The wait is limited, since another library's hook may have taken a lock that such an import needs.
+    """
+    deadline = time.monotonic() + _IMPORT_PATIENCE
+    while _is_another_thread_importing() and time.monotonic() < deadline:
+        time.sleep(_IMPORT_POLL)
+
+
+def _is_another_thread_importing() -> bool:
+    # Unlike `sys.modules`, this table also has the modules that are still being looked for.
+    for name, reference in importlib._bootstrap._module_locks.copy().items():  # type: ignore[attr-defined]
+        owner = getattr(reference(), "owner", None)
+        if name.partition(".")[0] in _IMPORTED_LATE and owner not in (None, threading.get_ident()):
+            return True
+    return False
 
 
 in_child(_after_fork)

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from laila.maif import load_maif
-from laila.stores.shared import SharedArtifactStore
+from laila.stores.shared import SharedArtifactStore, store_birth
 from tests.stores.shared.child import at_once, run
 from tests.support.effort import amount
 
@@ -112,3 +112,18 @@ def test_the_seeds_interface_loses_some(shared: Path) -> None:
     add_at_once(NAIVE_ADDING, shared, 25)
     found = {json.dumps(item["content"]) for item in load_maif(shared / "log.maif").get_content_list()}
     assert len(found) < PROCESSES * 25
+
+
+def test_a_look_at_a_blank_store_may_overlap_its_first_write(tmp_path, monkeypatch):
+    format_file = tmp_path / "format"
+    birth = store_birth.StoreBirth(format_file, tmp_path / "restored", is_local=True)
+
+    def overtaken(_):
+        monkeypatch.undo()
+        format_file.touch()
+        assert birth.is_same_store(has_moved=False)
+
+    monkeypatch.setattr(store_birth, "_written_at", overtaken)
+    assert birth.is_same_store(has_moved=False)
+    format_file.unlink()
+    assert not birth.is_same_store(has_moved=False)
