@@ -49,6 +49,7 @@ from laila.pools.base import Pool
 from laila.system.runtime import interrupts, reentry
 from laila.system.runtime.activity import Activity
 from laila.system.runtime.deadlines import GRACE, Deadline
+from laila.system.runtime.mutex import Flag
 
 WORKERS = 8
 """The most attempts that run on a pool at once, beside those that callers run themselves."""
@@ -107,7 +108,7 @@ class Dispatcher:
         self._next_expiry = math.inf
         self._answered_at = -math.inf
         self._routeless_since: float | None = None
-        self._must_finish = threading.Event()
+        self._must_finish = Flag()
         self._workers = WorkerThreads(
             WORKERS, "laila-call", lambda: None, self._must_finish, outlasts_main_thread=True
         )

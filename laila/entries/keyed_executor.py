@@ -34,6 +34,7 @@ from laila.pools.backend import Backend, Served
 from laila.system.runtime import interrupts
 from laila.system.runtime.exits import at_exit
 from laila.system.runtime.key_order import KeyOrder, Ordered
+from laila.system.runtime.mutex import Flag
 from laila.system.runtime.watchdog import Watchdog
 
 if TYPE_CHECKING:
@@ -73,7 +74,7 @@ class _Lane:
     """The threads of one pool, which start on demand. They end when the lane is closed or freed."""
 
     def __init__(self, count: int, name: str, outlasts_main_thread: bool) -> None:
-        self.must_finish = threading.Event()
+        self.must_finish = Flag()
         """Set unless Ctrl-C may abandon stuck calls. It may only those to a server that were made before it."""
         threads = partial(
             WorkerThreads, must_finish=self.must_finish, outlasts_main_thread=outlasts_main_thread
@@ -392,9 +393,7 @@ class KeyedExecutor:
         while running := self._running:
             self._idle.wait_for(lambda: self._running == 0, interrupts.patience())
             lanes = (self._common, *self._lanes.values())
-            if self._running == running and not any(
-                lane.calls and lane.must_finish.is_set() for lane in lanes
-            ):
+            if self._running == running and not any(lane.calls and lane.must_finish.is_set for lane in lanes):
                 interrupts.note_silence()
                 interrupts.note_interrupt()  # the exit must not wait for them either
                 return False
@@ -411,7 +410,7 @@ def _release_at_exit(reference: weakref.ref[KeyedExecutor]) -> None:
     executor = reference()
     if executor is None or (deferred := executor._deferred) is None:
         return
-    if interrupts.follows_ctrl_c() and not executor._lane(deferred.pool).must_finish.is_set():
+    if interrupts.follows_ctrl_c() and not executor._lane(deferred.pool).must_finish.is_set:
         interrupts.clean_up_briefly(partial(_release_deferred, reference))
     else:
         _release_deferred(reference)

@@ -17,6 +17,7 @@ from functools import partial
 
 from laila.system.runtime import interrupts
 from laila.system.runtime.exits import has_main_thread_ended
+from laila.system.runtime.mutex import Flag
 
 log = logging.getLogger("laila.peering")
 _CHECK_INTERVAL = 0.05
@@ -27,7 +28,7 @@ _Calls = queue.SimpleQueue[Callable[[], object] | None]
 class _Progress:
     """What the threads share. It does not refer to the pool, so that can be freed."""
 
-    def __init__(self, must_finish: threading.Event) -> None:
+    def __init__(self, must_finish: Flag) -> None:
         self.must_finish = must_finish
         self.lock = threading.Lock()
         self.closed = threading.Event()
@@ -52,7 +53,7 @@ class WorkerThreads:
         count: int,
         name: str,
         initializer: Callable[[], object],
-        must_finish: threading.Event,
+        must_finish: Flag,
         outlasts_main_thread: bool = False,
     ) -> None:
         self._outlasts_main_thread = outlasts_main_thread
@@ -149,7 +150,7 @@ def _delay_exit(progress: _Progress) -> None:
         if progress.finished != finished:
             finished = progress.finished
             progressed_at = time.monotonic()
-        if progress.must_finish.is_set() or not has_main_thread_ended():
+        if progress.must_finish.is_set or not has_main_thread_ended():
             continue
         is_stuck = time.monotonic() > progressed_at + interrupts.patience()
         if is_stuck and interrupts.follows_ctrl_c():

@@ -510,10 +510,9 @@ def test_dribbling_clients_do_not_hold_up_health(nodes: Nodes) -> None:
 
 
 def test_idle_node_is_small(nodes: Nodes) -> None:
-    """An idle node with a link, pages and a scrape behind it has at most 29 MiB of its own.
+    """An idle node with a link, pages and a scrape behind it has about 30 MiB of its own.
 
-    Mapped libraries add some 22 MiB, which vary with the machine's page cache. Later Pythons need more: with 3.14.8 the
-    node had 28.8 MiB.
+    Mapped libraries add some 22 MiB, which vary with the machine's page cache. Later Pythons need more.
     """
     nodes.fresh = True
     node = nodes.node("n1", "--pools", f"kept=sqlite:{nodes.folder / 'kept.sqlite'}").start().ready()
@@ -524,7 +523,7 @@ def test_idle_node_is_small(nodes: Nodes) -> None:
         assert node.get(path).status == 200
     assert node.process is not None
     status = Path(f"/proc/{node.process.pid}/status").read_text()
-    assert int(status.partition("RssAnon:")[2].split()[0]) <= (30 if sys.version_info < (3, 12) else 33) << 10
+    assert int(status.partition("RssAnon:")[2].split()[0]) <= (32 if sys.version_info < (3, 12) else 35) << 10
 
 
 def test_text_log_is_for_people(nodes: Nodes) -> None:

@@ -50,7 +50,7 @@ from laila.replication.member.tasks import Task
 from laila.replication.member.turns import Turns
 from laila.replication.storage.snapshots import Snapshot, snapshot_ended
 from laila.replication.storage.table import Reader, Rows, TableDamaged
-from laila.replication.storage.values import Values
+from laila.replication.storage.values import Values, read_part
 from laila.trust.keyring import Role
 from laila.version import LEVEL, full_version
 
@@ -663,7 +663,7 @@ def _check_parts(
         for digest in request.transaction.parts:
             if sizes[digest] > MAX_PART:
                 raise BadValue(f"a part of a transaction has at most {MAX_PART:,} bytes")
-            if (data := values.read_part(digest)) is None:
+            if (data := read_part(values, digest)) is None:
                 damaged.append(digest)
                 return
             try:

@@ -36,7 +36,7 @@ from laila.replication.member.retention import WRITE, Retention
 from laila.replication.raft.log import Applied
 from laila.replication.raft.messages import LogEntry
 from laila.replication.storage.table import PAGE_BYTES, TableDamaged, TableFile, get_each, put_sessions
-from laila.replication.storage.values import Values
+from laila.replication.storage.values import Values, read_part
 
 T = TypeVar("T")
 Steps = Generator[None, None, T]
@@ -246,7 +246,7 @@ class StateMachine:
 
     def _parts(self, transaction: Transaction) -> Iterator[Operation]:
         for digest in transaction.parts:
-            if (data := self._values.read_part(digest)) is None:
+            if (data := read_part(self._values, digest)) is None:
                 raise TableDamaged("a part of the next transaction is missing or damaged")
             yield from decode_part(data)
 

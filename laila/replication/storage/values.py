@@ -146,11 +146,6 @@ class Values:
                 raise
             return None
 
-    def read_part(self, digest: bytes) -> bytes | None:
-        """Return a part of a transaction, or None if it is missing or damaged."""
-        data = self.read(digest, 0, MAX_PART)
-        return data if data is not None and blake3(data).digest() == digest else None
-
     def intact_size(self, digest: bytes) -> int | None:
         """Read a value, and return its size if it has its digest."""
         with contextlib.suppress(FileNotFoundError):
@@ -250,6 +245,12 @@ class PublishedFiles:
             with contextlib.suppress(FileNotFoundError), closing(os.open(path, READING)) as descriptor:
                 fsync(descriptor)
         sync_directory(self._root)
+
+
+def read_part(values: Values, digest: bytes) -> bytes | None:
+    """Return a part of a transaction, or None if it is missing or damaged."""
+    data = values.read(digest, 0, MAX_PART)
+    return data if data is not None and blake3(data).digest() == digest else None
 
 
 def _synced_at_once(directory: int, files: int) -> bool:

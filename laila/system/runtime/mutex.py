@@ -51,6 +51,18 @@ class Condition(threading.Condition):
     __exit__ = property(operator.attrgetter("_lock.__exit__"))
 
 
+class Flag:
+    """An `Event` that nobody waits for. It has no lock, which an interrupt could leave taken."""
+
+    __slots__ = ("is_set",)
+
+    def __init__(self) -> None:
+        self.is_set = False
+
+    def set(self) -> None:
+        self.is_set = True
+
+
 def interrupt_ends_waits() -> bool:
     """Whether this thread may wait in the kernel without a timeout, and the program still reacts to Ctrl-C.
 

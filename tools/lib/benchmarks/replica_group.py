@@ -208,7 +208,7 @@ BARS: tuple[Bar, ...] = (
     Bar("narrow.near.slowest", 1.25, older_build.NAME, at_most=True),
     Bar("idle.cpu", 1.0, older_build.NAME, at_most=True),
     Bar("failover.pause", 1.0, older_build.NAME, at_most=True),
-    Bar("catchup.seconds", 3, "etcd", at_most=True),
+    Bar("catchup.seconds", 1.5, "etcd", at_most=True),
     Bar("failover.pause", 1.0, "etcd", at_most=True),
     Bar("backup.cpu", 8, "etcd", at_most=True),
     Bar("newkeys.rate", 1.0, older_build.NAME),
