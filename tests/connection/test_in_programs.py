@@ -367,3 +367,19 @@ for line in range(40):
     assert threading.main_thread().is_alive()
 """
     subprocess.run([sys.executable, "-c", text], check=True, timeout=120)
+
+
+def test_a_fork_without_hooks_is_noticed_at_the_first_call():
+    """uWSGI forks in C."""
+    text = """
+import ctypes, os, sys, laila
+from laila.system.runtime.forks import in_child
+cluster = laila.connect("laila://127.0.0.1:1/cluster", secret=os.urandom(32).hex())
+noticed = []
+in_child(lambda: noticed.append(os.getpid()))
+if ctypes.PyDLL(None).fork() == 0:
+    cluster.lock("first"), cluster.lock("second")
+    os._exit(noticed != [os.getpid()])
+sys.exit(os.wait()[1] != 0 or noticed != [])
+"""
+    subprocess.run([sys.executable, "-c", text], check=True, timeout=120)
