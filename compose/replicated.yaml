@@ -21,7 +21,7 @@ x-node: &node
   build: # only if the image is missing; without a registry, run tools/image node or set LAILA_BASE_IMAGE
     context: ..
     dockerfile: images/node/Dockerfile
-    args: {BASE_IMAGE: "${LAILA_BASE_IMAGE:-python:3.13-slim}"}
+    args: {BASE_IMAGE: "${LAILA_BASE_IMAGE:-python:3.15-slim}"}
   restart: unless-stopped
   init: false # laila handles SIGTERM as PID 1 itself
   stop_grace_period: 30s

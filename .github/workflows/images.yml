@@ -18,7 +18,7 @@ concurrency:
 
 env:
   REGISTRY: ghcr.io
-  BASE_IMAGE: python:3.13-slim
+  BASE_IMAGE: python:3.15-slim
 
 jobs:
   node:

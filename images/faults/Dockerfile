@@ -5,7 +5,7 @@
 #
 # The lab builds it on first use, and so does `laila lab image faults`. The build context is written by
 # laila/lab/drivers/docker/fault_image.py.
-ARG BASE_IMAGE=python:3.13-slim
+ARG BASE_IMAGE=python:3.15-slim
 FROM ${BASE_IMAGE}
 # Only root gets the capabilities of a container, and the base may name another user.
 # hadolint ignore=DL3002

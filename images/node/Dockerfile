@@ -16,13 +16,13 @@
 #
 # On a network with a private certificate authority or package index, pass the optional build secrets `ca` and
 # `pip_conf`. Neither ends up in a layer.
-ARG BASE_IMAGE=python:3.13-slim
+ARG BASE_IMAGE=python:3.15-slim
 ARG SETTLE="import os, sys; [os.utime(os.path.join(d, n), (315532800,) * 2, follow_symlinks=False) \
 for top in sys.argv[1:] for d, ds, fs in os.walk(top) for n in ['', *ds, *fs]]"
 
 FROM ${BASE_IMAGE} AS checked
-RUN python3 -B -c "import ensurepip, tomllib" || \
-    { echo "unusable base image; set LAILA_BASE_IMAGE to an image with Python 3.11 or newer and venv" >&2; exit 1; }
+RUN python3 -B -c "import ensurepip, sys; sys.exit(sys.version_info < (3, 15))" || \
+    { echo "unusable base image; set LAILA_BASE_IMAGE to an image with Python 3.15 or newer and venv" >&2; exit 1; }
 
 # laila's requirements, as two plain lists: the layers below change only when these lists do.
 FROM checked AS wanted

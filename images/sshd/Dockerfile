@@ -10,7 +10,7 @@
 #
 # apt is not run if BASE_IMAGE already has the packages, like the base that tools/image builds without a registry.
 # NODE_IMAGE must be built on the same base, because the environment in /opt/laila refers to its Python.
-ARG BASE_IMAGE=python:3.13-slim
+ARG BASE_IMAGE=python:3.15-slim
 ARG NODE_IMAGE=laila-node:dev
 
 FROM ${NODE_IMAGE} AS node

@@ -10,7 +10,7 @@
 # The lab builds it on first use, and so does `laila lab image volumes`.
 #
 # apt is not run if BASE_IMAGE already has the packages, like the base that tools/image builds without a registry.
-ARG BASE_IMAGE=python:3.13-slim
+ARG BASE_IMAGE=python:3.15-slim
 ARG NODE_IMAGE=laila-node:dev
 
 FROM ${NODE_IMAGE} AS node
@@ -19,7 +19,7 @@ FROM ${BASE_IMAGE}
 COPY packages /usr/local/share/laila-volumes/packages
 RUN if ! command -v glusterd >/dev/null; then \
       command -v apt-get || \
-        { echo "the base image has no apt; set LAILA_BASE_IMAGE to an image such as python:3.13-slim" >&2; exit 1; }; \
+        { echo "the base image has no apt; set LAILA_BASE_IMAGE to an image such as python:3.15-slim" >&2; exit 1; }; \
       sed '/^#/d; s/ .*//' /usr/local/share/laila-volumes/packages >/tmp/packages && \
       apt-get update && \
       DEBIAN_FRONTEND=noninteractive xargs --arg-file=/tmp/packages apt-get install -y --no-install-recommends && \

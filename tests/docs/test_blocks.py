@@ -215,7 +215,7 @@ def test_the_page_runs_from_top_to_bottom(page: str, tmp_path: Path) -> None:
 )
 def test_an_expensive_block_runs(block: Block, tmp_path: Path) -> None:
     need_engine()
-    run([block], tmp_path, 1800, PYTHON_IMAGE="laila-base:3.13")
+    run([block], tmp_path, 1800, PYTHON_IMAGE="laila-base:3.15")
 
 
 @pytest.mark.real

@@ -31,7 +31,7 @@ from tests.support.effort import amount
 from tests.support.ports import free_port
 
 pytestmark = pytest.mark.real
-IMAGE = "laila-base:3.13"
+IMAGE = "laila-base:3.15"
 COMPOSE = """
 x-app: &app
   image: {image}

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from tests.support.inner_pytest import run_pytest
 
-IMAGE = "laila-base:3.13"
+IMAGE = "laila-base:3.15"
 
 
 def pytest_in(example: Path, timeout: float = 240, **variables: str) -> subprocess.CompletedProcess[str]:

@@ -1,6 +1,6 @@
 # Two images from Debian's packages, so that the example also runs without a registry (`./tools/image etcd` and
 # `./tools/image etcd-membership`). Your own manifests can use any images.
-ARG BASE_IMAGE=python:3.13-slim-trixie
+ARG BASE_IMAGE=python:3.15-slim-trixie
 FROM ${BASE_IMAGE} AS membership
 COPY membership.py /
 ENTRYPOINT ["python3", "-u", "/membership.py"]

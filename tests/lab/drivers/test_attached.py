@@ -21,7 +21,7 @@ from laila.testing import ClientResult, Invocation, Lab, Node, ok
 from tests.support.compose_projects import ROOT, need_testcontainers
 
 pytestmark = pytest.mark.container
-IMAGE = "laila-base:3.13"
+IMAGE = "laila-base:3.15"
 APP = ROOT / "docs" / "examples" / "keyvalue" / "app.py"
 PORT = 8000
 

@@ -27,7 +27,7 @@ from laila.promises.topologies import load
 from tests.support.compose_projects import need_engine, running, write
 from tests.support.waiting import wait_until
 
-IMAGE = "laila-base:3.13"
+IMAGE = "laila-base:3.15"
 DIAL = "import socket, sys; socket.create_connection((sys.argv[1], int(sys.argv[2])), 20).close()"
 LISTEN = "import socket, time; s = socket.create_server(('', 80)); print(flush=True); time.sleep(600)"
 NAME_SERVER = """

@@ -14,7 +14,7 @@ pytestmark = pytest.mark.container
 
 @pytest.fixture
 def folder(tmp_path):
-    need_engine("laila-base:3.13")
+    need_engine("laila-base:3.15")
     for name in (
         "compose.yaml",
         "compose.override.yml",

@@ -19,7 +19,7 @@ from tests.support.compose_projects import need_engine, project, running, write
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.container, pytest.mark.usefixtures("_engine")]
-IMAGE = "laila-base:3.13"
+IMAGE = "laila-base:3.15"
 IDLE = f'image: "{IMAGE}", init: true, command: [sleep, "1000"]'
 BASE = f"""
 services:

@@ -16,7 +16,7 @@ from laila.testing import Lab
 from tests.support.compose_projects import need_engine, running, write
 from tests.support.waiting import wait_until
 
-IMAGE = "laila-base:3.13"
+IMAGE = "laila-base:3.15"
 FIXED = {"target": 27017, "published": "27018", "protocol": "tcp"}
 
 

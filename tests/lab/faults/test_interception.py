@@ -21,7 +21,7 @@ from laila.testing import Lab
 from tests.support.compose_projects import need_engine
 
 pytestmark = pytest.mark.container
-IMAGE, PORT = "laila-base:3.13", 8000
+IMAGE, PORT = "laila-base:3.15", 8000
 
 
 @pytest.fixture

@@ -31,7 +31,7 @@ from tests.support.tiny_labs import tiny
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.container, pytest.mark.usefixtures("paced")]
-IMAGE = "laila-base:3.13"
+IMAGE = "laila-base:3.15"
 PORT = 8000
 SERVER = f"""
 import socketserver

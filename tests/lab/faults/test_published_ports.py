@@ -27,7 +27,7 @@ from tests.support.compose_projects import need_engine, new_run, project
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.container, pytest.mark.usefixtures("paced")]
-IMAGE = "laila-base:3.13"
+IMAGE = "laila-base:3.15"
 PORT = 8000
 STORE = Path(__file__).parents[2] / "support" / "redis_project" / "lossy_store.py"
 COMPOSE = f"""

@@ -15,7 +15,7 @@ from tests.support.compose_projects import need_engine
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.container
-IMAGE = "laila-base:3.13"
+IMAGE = "laila-base:3.15"
 SERVER = """
 import signal, socket
 with socket.create_server(("", 8000)) as listener:

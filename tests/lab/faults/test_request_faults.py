@@ -20,7 +20,7 @@ from tests.support.effort import amount
 from tests.support.ledger import APP, PORT, Ledger, ask, connect, exchange
 
 pytestmark = pytest.mark.container
-IMAGE = "laila-base:3.13"
+IMAGE = "laila-base:3.15"
 with_both_kinds_of_agent = pytest.mark.parametrize("lab", amount(["host"], ["host", "side"]), indirect=True)
 
 

@@ -26,7 +26,7 @@ from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.real
 
-IMAGE = "laila-base:3.13"
+IMAGE = "laila-base:3.15"
 SERVER = """
 import os, signal, socket
 signal.signal(signal.SIGTERM, lambda *_: os._exit(0))

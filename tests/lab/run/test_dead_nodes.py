@@ -15,7 +15,7 @@ from tests.support.compose_projects import need_engine, write
 from tests.support.labs import lab as laila_lab
 
 pytestmark = pytest.mark.container
-IMAGE = "laila-base:3.13"
+IMAGE = "laila-base:3.15"
 STORE = """
 import asyncio, json, os, pathlib
 file = pathlib.Path("/data/register")

@@ -29,7 +29,7 @@ from laila.system.files.durable_files import try_flock
 from laila.system.runtime.concurrency import wait_until
 
 BASE_VARIABLE = "LAILA_BASE_IMAGE"
-DEFAULT_BASE = "python:3.13-slim"
+DEFAULT_BASE = "python:3.15-slim"
 TIMEOUT = 1800.0
 """Seconds that a pull or a build may take."""
 _PROGRESS_INTERVAL = 5.0
@@ -37,8 +37,8 @@ _SOURCES_LABEL = "dev.laila.sources"
 _BASE_LABEL = "dev.laila.base"
 _BASE_REPOSITORIES = ("python", "laila-base")
 """Only local images with these names are tried as a base, because trying one runs its code."""
-_BASE_PROBE = "import ensurepip, os, tomllib; os.confstr('CS_GNU_LIBC_VERSION')"
-"""Succeeds with Python 3.11 or newer that can install packages, and with the C library that clock faults need."""
+_BASE_PROBE = "import ensurepip, os, sys; os.confstr('CS_GNU_LIBC_VERSION'); sys.exit(sys.version_info < (3, 15))"
+"""Succeeds with Python 3.15 or newer that can install packages, and with the C library that clock faults need."""
 _PROXY_VARIABLES = ("HTTP_PROXY", "HTTPS_PROXY", "NO_PROXY")
 _STEP = re.compile(r"^(?:#\d+ \[.*?\d+/\d+\]|Step \d+/\d+ :) (?:RUN (?:--\S+\s+)*)?(.*)", re.MULTILINE)
 _STEP_OUTPUT = re.compile(r"^#\d+ \d+\.\d+ (.*\S)", re.MULTILINE)
@@ -126,7 +126,7 @@ class ImageBuilder:
         except LabError as error:
             raise LabError(
                 f"its base {base} cannot be pulled: {error}. Load it with `docker load`, or set {BASE_VARIABLE} to "
-                "another image with Python 3.11 or newer"
+                "another image with Python 3.15 or newer"
             ) from error
         return base
 
@@ -195,7 +195,7 @@ def _build_lock(image: str) -> Iterator[None]:
 
 
 def _repository(image: str) -> str:
-    """Return `python` for `registry.example/library/python:3.13`."""
+    """Return `python` for `registry.example/library/python:3.15`."""
     return image.rpartition("/")[2].partition(":")[0]
 
 
