@@ -1,9 +1,7 @@
 """Sphinx's configuration. `tools/docs` builds and serves the site.
 
 Sphinx with MyST builds the site. MyST reads CommonMark, as a repository's page does, so a page looks the same in both
-places. In December 2026 the newest releases for Python 3.11 were myst-parser 5.2.1 of that month, and Sphinx 9.0.4 and
-the theme Furo of December 2025. Material for MkDocs 9.8.3 called itself inactive, and its successor Zensical was at
-0.1.7. Both read another dialect of Markdown. Furo loads no font or script from another host.
+places. MkDocs and Zensical read another dialect of Markdown. The theme Furo loads no font or script from another host.
 
 The reference is not in the repository. Each build generates it from the docstrings and the parsers of the commands, so
 it cannot be out of date. The docstrings are Markdown, which Sphinx's autodoc does not read; `docs/site` has the

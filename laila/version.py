@@ -21,7 +21,7 @@ def build() -> str:
         if STAMP.exists():
             return STAMP.read_text(encoding="ascii").strip()
         return _head_of(STAMP.parents[1] / ".git")
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return UNKNOWN
 
 

@@ -34,7 +34,7 @@ jobs:
           fetch-depth: 0 # the upgrade starts from the image of an earlier commit
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.13"
+          python-version: "3.15"
       - run: ./tools/test --kubernetes
       - uses: actions/upload-artifact@v4
         if: always()

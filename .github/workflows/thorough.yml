@@ -29,12 +29,15 @@ jobs:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.15"
       - name: Install system packages
         run: |
           sudo apt-get update
           # The runner has a browser already, and Ubuntu's package of it is a snap.
           tools/lib/debian-packages | awk 'NF && $1 !~ /^chromium/ { print $1 }' |
-            xargs sudo apt-get install --yes --no-install-recommends python3-venv
+            xargs sudo apt-get install --yes --no-install-recommends
       # As root, because the tests of disks, cgroups and namespaces are skipped otherwise.
       - run: sudo env "PATH=$PATH" "CONDA=$CONDA" CI=true ${{ matrix.command }}
       - name: Logs

@@ -19,7 +19,7 @@ import weakref
 from collections.abc import Callable, Collection, Iterable, Mapping
 from contextvars import ContextVar
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, Self, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Self, cast
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
@@ -81,14 +81,13 @@ _CLAIM_HEARTBEATS_PER_EXPIRY = 100
 """The most heartbeats per expiry that `claim_task` sends."""
 _INTERRUPTIONS = (KeyboardInterrupt, GeneratorExit, Terminated)
 """The exceptions that say nothing about a task."""
-_Method = TypeVar("_Method", bound=Callable[..., Any])
 
 
 _running: ContextVar[DistributedAgent | None] = ContextVar("laila_agent", default=None)
 """The agent whose method this thread is running."""
 
 
-def _interruptible(method: _Method) -> _Method:
+def _interruptible[Method: Callable[..., Any]](method: Method) -> Method:
     """Give the requests of a method one deadline, and let `close` interrupt it.
 
     The `close` of a signal handler takes effect when the method ends, because that may hold mutexes. If the method
@@ -112,7 +111,7 @@ def _interruptible(method: _Method) -> _Method:
                 self._closing_threads.discard(threading.get_ident())
                 self.close()
 
-    return cast("_Method", call)
+    return cast("Method", call)
 
 
 class DistributedAgent(AgentDirectory):

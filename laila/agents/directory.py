@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from functools import partial
 from operator import itemgetter
-from typing import Any, TypeVar
+from typing import Any
 
 from laila.agents.leases import Leases
 from laila.agents.on_volume import VolumeStorage
@@ -41,8 +41,6 @@ _MAX_THREAD_WAIT = 5.0
 """Seconds for which the thread of a cancelled coroutine may go on waiting."""
 
 _waiting_coroutines: set[_Pauses] = set()
-
-T = TypeVar("T")
 
 
 class _Pauses:
@@ -247,7 +245,7 @@ class AgentDirectory(Closable):
             result = self._poll_result(task_id, is_new=True)
         return result
 
-    async def wait_result_async(self, task_id: str, timeout: float | None = None) -> dict[str, Any]:
+    async def wait_result_async[T](self, task_id: str, timeout: float | None = None) -> dict[str, Any]:
         """`wait_result` for coroutines. It reads in a thread, so a slow volume does not block the event loop."""
         import asyncio  # importing it costs more than this module, and only this method needs it
 

@@ -15,7 +15,6 @@ from binascii import unhexlify
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import TypeVar
 
 from laila.artifacts import Signer, TrustSet
 from laila.artifacts.canonical import parse_metadata
@@ -42,7 +41,6 @@ from laila.errors import (
 )
 from laila.trust.identity import node_id
 
-Record = TypeVar("Record")
 _MAX_CACHED_FILES = 20_000
 MAX_CACHED_TEXT = 16 << 20
 """Characters in all cached files together. A program that runs for months fills the cache with results."""
@@ -89,7 +87,7 @@ class SignedFile(Versioned):
         """A readable description of the signing node and why it is trusted."""
         return _signed_by(self.node_id, self.trust_reason)
 
-    def record(self, parse: Callable[[str], Record], path: Path | str) -> Record:
+    def record[Record](self, parse: Callable[[str], Record], path: Path | str) -> Record:
         """Parse the first text item. Raises ArtifactCorrupt when `parse` raises ValueError."""
         try:
             return parse(self.texts[0].text if self.texts else "")

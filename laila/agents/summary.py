@@ -221,7 +221,7 @@ class AgentSummary:
         """Add the agent's registration. Return False when it is missing or older: its writer may publish it soon."""
         try:
             stored = self._registry.find(agent_id)
-        except (ArtifactError, BadName):
+        except ArtifactError, BadName:
             return True  # nothing to merge; listings show the error
         if stored is None and min_sequence == REMOVED:
             agents.pop(agent_id, None)

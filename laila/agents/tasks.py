@@ -404,7 +404,7 @@ class Tasks:
                 unread.append(task_id)
         for start in range(0, len(unread), _LOGS_PER_READ):
             batch = unread[start : start + _LOGS_PER_READ]
-            tasks = list(map(self._read, batch, self._logs.read_many(batch)))
+            tasks = list(map(self._read, batch, self._logs.read_many(batch), strict=True))
             alive = self._alive([task.holder for task in tasks if task.holder])
             states |= {task.task_id: self._state_for_worker(task, agent_id, alive) for task in tasks}
         self._forget_former_workers()

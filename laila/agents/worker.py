@@ -29,7 +29,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass
 from functools import partial
 from queue import Empty
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from laila.agents.leases import Holdings
 from laila.agents.records import Claim
@@ -43,7 +43,6 @@ from laila.system.name_rules import check_name
 from laila.system.runtime.backoff import doubling
 from laila.system.runtime.interrupts import PATIENCE, clean_up, note_interrupt
 
-T = TypeVar("T")
 Work = Callable[[str], Mapping[str, Any] | None]
 
 log = logging.getLogger("laila.agents")
@@ -476,7 +475,7 @@ class Worker:
         """Like `_persist`, for a call that holds no task. SIGTERM then need not wait for a server that is down."""
         self._interruptibly(partial(self._persist, call))
 
-    def _persist(self, call: Callable[[], T]) -> T:
+    def _persist[T](self, call: Callable[[], T]) -> T:
         """Repeat a call until the storage serves it. Raises Closed, SystemExit, and errors that waiting cannot end."""
         pauses = doubling(_FIRST_PAUSE, _MAX_PAUSE)
         has_failed = False
@@ -513,7 +512,7 @@ class Worker:
             raise Terminated
         self._agent.require_open()
 
-    def _interruptibly(self, call: Callable[[], T]) -> T:
+    def _interruptibly[T](self, call: Callable[[], T]) -> T:
         """Make a call that SIGTERM ends at once."""
         try:
             self._is_interruptible = True

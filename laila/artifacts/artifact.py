@@ -26,7 +26,7 @@ from dataclasses import replace
 from numbers import Real
 from pathlib import Path
 from types import EllipsisType
-from typing import Any, ParamSpec, Self, TypeVar
+from typing import Any, Self
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
@@ -47,13 +47,11 @@ from laila.system.files.paths import file_path
 from laila.trust.identity import Identity
 from laila.trust.secret import check_secret
 
-P = ParamSpec("P")
-T = TypeVar("T")
 Key = Signer | Identity | Ed25519PrivateKey
 DEFAULT_AGENT = "default-agent"
 
 
-def keyword_aliases(**aliases: str) -> Callable[[Callable[P, T]], Callable[P, T]]:
+def keyword_aliases[T, **P](**aliases: str) -> Callable[[Callable[P, T]], Callable[P, T]]:
     """Let a function accept keyword arguments under other names too, given as `alias="parameter"`."""
 
     def decorate(function: Callable[P, T]) -> Callable[P, T]:

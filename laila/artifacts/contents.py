@@ -263,7 +263,7 @@ def _bytes(data: memoryview) -> Any:
 def _parsed(text: str) -> Any:
     try:
         return json.loads(text)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return text  # marked as JSON, but not valid: return the text
 
 

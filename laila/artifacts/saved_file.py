@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from laila.artifacts import layout, provenance
 from laila.artifacts.canonical import parse_metadata
@@ -13,8 +13,6 @@ from laila.artifacts.layout import Version, Versioned
 from laila.artifacts.reading import ParsedFile, certificate_of
 from laila.artifacts.verification import UNSIGNED, Finding, raise_for, verify
 from laila.errors import ArtifactCorrupt
-
-T = TypeVar("T")
 
 
 class SavedFile(Versioned):
@@ -87,7 +85,7 @@ class SavedFile(Versioned):
         self._require_verified()
         return self._parsed("its provenance", partial(provenance.parse, self._document.provenance))
 
-    def _parsed(self, what: str, parse: Callable[[], T]) -> T:
+    def _parsed[T](self, what: str, parse: Callable[[], T]) -> T:
         """Call `parse`, and convert its ValueError into ArtifactCorrupt."""
         try:
             return parse()

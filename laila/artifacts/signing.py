@@ -12,7 +12,7 @@ import os
 import unicodedata
 from collections.abc import Callable, Iterator, Sequence
 from hashlib import sha256
-from typing import Any, TypeVar
+from typing import Any
 
 from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
@@ -24,7 +24,6 @@ from laila.system.runtime.concurrency import in_parallel
 from laila.trust.identity import Identity
 from laila.trust.keyring import Keyring, Role, Secret, cluster_keyring, keyring_of, role_of
 
-T = TypeVar("T")
 CERTIFICATE_SCHEME = b"laila signer, version 1\0"
 """To certify a key, an authority signs this text followed by the 32 raw bytes of the public key."""
 
@@ -175,7 +174,7 @@ def verify_signature(public_key: bytes, signature: bytes, message: Any) -> bool:
             return True
     try:
         _public(public_key).verify(signature, message)
-    except (InvalidSignature, ValueError):
+    except InvalidSignature, ValueError:
         return False
     if cache_key:
         if len(_valid) >= _MAX_CACHED_SIGNATURES:
@@ -203,7 +202,7 @@ def cores() -> int:
     )
 
 
-def split_by_cores(work: Sequence[T]) -> Iterator[Sequence[T]]:
+def split_by_cores[T](work: Sequence[T]) -> Iterator[Sequence[T]]:
     """Split the work into at most as many parts as there are cores."""
     size = max(1, -(-len(work) // cores()))
     for begin in range(0, len(work), size):

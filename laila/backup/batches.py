@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from typing import TypeVar
 
 from laila.replication.commands import MAX_INLINE_OPERATIONS
 
-T = TypeVar("T")
 _ROW_OVERHEAD = 400
 
 
-def batches(sized: Iterable[tuple[T, int]]) -> Iterator[list[T]]:
+def batches[T](sized: Iterable[tuple[T, int]]) -> Iterator[list[T]]:
     """Group items by their sizes, so that each group fits into one entry of a replica's log."""
     batch: list[T] = []
     total = 0

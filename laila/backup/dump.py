@@ -87,7 +87,7 @@ class Dump:
             self.summary.missing[full_name] = f"its signer {error.signer} is not trusted"
         except RolledBack as error:
             self.summary.missing[full_name] = str(error)
-        except (ArtifactError, BadName):
+        except ArtifactError, BadName:
             self.summary.missing[full_name] = "it is not a valid artifact"
         else:
             self._writer.add_artifact(full_name, artifact)

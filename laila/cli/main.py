@@ -22,6 +22,7 @@ from laila.cli.output import from_config_file, print_result
 from laila.errors import BadConfig, LailaError, WeakSecret
 from laila.system import macos, startup
 from laila.system.display.formatting import plain
+from laila.system.texts import common_prefix
 from laila.system.variables import refuse_misspelled
 
 SUMMARY = (
@@ -136,7 +137,7 @@ def _without_passwords(message: str, args: Sequence[str]) -> str:
             forms = password, repr(password)[1:-1]  # a message may quote the argument, and cut it short
             message, *parts = message.split(before)
             for part in parts:
-                shown = max(len(os.path.commonprefix([part, form])) for form in forms)  # noqa: RUF071  # no paths
+                shown = max(len(common_prefix([part, form])) for form in forms)
                 message += before + (f"***{part[shown:]}" if shown else part)
     return message
 

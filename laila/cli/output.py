@@ -100,7 +100,7 @@ def when(seconds: float) -> str:
     """Format a Unix timestamp as local time, or as `-` if it is out of range."""
     try:
         return time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(seconds))
-    except (OverflowError, ValueError, OSError):
+    except OverflowError, ValueError, OSError:
         return "-"
 
 

@@ -14,7 +14,7 @@ import reprlib
 import sys
 import warnings
 from collections.abc import Callable, Collection
-from typing import Any, NamedTuple, TypeVar, overload
+from typing import Any, NamedTuple, overload
 
 import msgpack
 
@@ -45,7 +45,6 @@ __all__ = [
     "unregister",
 ]
 
-T = TypeVar("T", bound=type)
 
 _SHORT = 2048  # total items; the encoder checks larger values faster
 _SMALL = 4096  # bytes; for shorter heads the containers are counted, for longer ones the depth is measured
@@ -189,7 +188,7 @@ def _require_stored_names(stored: Encoded, new: Encoded) -> None:
 
     try:
         before = fields_by_class(stored.head)
-    except (ValueError, TypeError, msgpack.UnpackException):  # a damaged record may be replaced
+    except ValueError, TypeError, msgpack.UnpackException:  # a damaged record may be replaced
         return
     for name, fields in fields_by_class(new.head).items():
         if (registration := type_registry.by_name.get(name)) is not None:
@@ -270,7 +269,7 @@ def decode(encoded: Encoded | tuple[bytes, tuple[Buffer, ...]], rewrite: Rewrite
         return tree
     except UnsupportedType as error:
         raise UnsupportedType(f"the value {error.message}", type_name=error.type_name) from error.__cause__
-    except (Corrupt, BadValue):
+    except Corrupt, BadValue:
         raise
     except (msgpack.StackError, RecursionError) as error:
         raise too_deep() from error
@@ -295,7 +294,7 @@ def _decode_tree(head: bytes, buffers: tuple[Buffer, ...], rewrite: Rewrite | No
 
 
 @overload
-def register(
+def register[T: type](
     cls: T,
     *,
     name: str | None = None,
@@ -304,7 +303,7 @@ def register(
     removed: Collection[str] = (),
 ) -> T: ...
 @overload
-def register(
+def register[T: type](
     cls: None = None,
     *,
     name: str | None = None,
@@ -312,7 +311,7 @@ def register(
     decode: Convert = None,
     removed: Collection[str] = (),
 ) -> Callable[[T], T]: ...
-def register(
+def register[T: type](
     cls: T | None = None,
     *,
     name: str | None = None,

@@ -82,16 +82,16 @@ _PACKAGES = {
 }
 """Package -> its module in `adapters/`, and the extra that installs what this module imports."""
 LOWEST_RELEASES = {
-    "numpy": "1.26",
-    "torch": "2.4",
-    "jax": "0.5",
-    "pandas": "2.3",
+    "numpy": "2.5",
+    "torch": "2.15",
+    "jax": "0.11",
+    "pandas": "3.0",
     "polars": "1.32",
-    "pyarrow": "21",
+    "pyarrow": "26",
     "xarray": "2025.6",
-    "scipy": "1.14",
-    "PIL": "11",
-    "pydantic": "2.11",
+    "scipy": "1.18",
+    "PIL": "12.3",
+    "pydantic": "2.14",
 }
 """The bounds of the extras. pip does not enforce them for a package that was installed without its extra."""
 _ALSO_IMPORTED = {"polars": ("pyarrow",)}
@@ -251,7 +251,7 @@ def validating() -> Iterator[None]:
     """Mark code in which a package validates the parts, so that its errors mean damage and not another release."""
     try:
         yield
-    except (LailaError, MemoryError, NotImplementedError, Warning):
+    except LailaError, MemoryError, NotImplementedError, Warning:
         raise
     except Exception as error:
         raise InvalidParts(str(error)) from error

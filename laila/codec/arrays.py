@@ -73,7 +73,7 @@ def describe_dtype(dtype: Any) -> str | bytes:
     description = _describe(dtype, 0)
     try:
         again = _build(numpy(), description, 0)
-    except (TypeError, ValueError):  # float8_e5m2 of ml_dtypes calls itself `<f1`, which numpy does not have
+    except TypeError, ValueError:  # float8_e5m2 of ml_dtypes calls itself `<f1`, which numpy does not have
         raise _refuse(dtype, "has no codec") from None
     if again != dtype or again.type is not dtype.type:
         raise _refuse(dtype, "has no codec")

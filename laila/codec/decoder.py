@@ -361,7 +361,7 @@ def _differs(first: Any, second: Any) -> bool:
         return False
     try:
         return bool(first != second)
-    except (ValueError, TypeError, RuntimeError):
+    except ValueError, TypeError, RuntimeError:
         return True
 
 
@@ -411,7 +411,7 @@ def _adapted(decoder: Decoder, node: list[Any], depth: int) -> Any:
             raise Corrupt(f"part {index} of a {named.name} is a {type(parts[index]).__qualname__}")
     try:
         return named.join(*parts)
-    except (Corrupt, LimitExceeded, UnsupportedType, MemoryError):
+    except Corrupt, LimitExceeded, UnsupportedType, MemoryError:
         raise
     except adapter.InvalidParts as error:
         raise Corrupt(f"a {named.name} cannot be built: {str(error)[:200]}") from error
@@ -426,7 +426,7 @@ def _matched(decoder: Decoder, named: adapter.Adapter, parts: list[Any], depth: 
         raise Corrupt(f"a {named.name} without a name or without fields")
     registration, unknown = named.match(*parts)
     decoder.each(parts, 1, depth)
-    if not all(map(isinstance, parts, named.parts)):
+    if not all(map(isinstance, parts, named.parts, strict=False)):
         raise Corrupt(f"a {named.name} with a part of the wrong type")
     value = named.join(registration, *parts[1:])
     if unknown or outdated or decoder.rewrite is not None:

@@ -273,7 +273,7 @@ def _adapted(encoder: Encoder, value: Any, depth: int) -> list[Any]:
         parts = type_adapter.split(value)
         if parts and type(parts[0]) is adapter.RawBytes:
             encoder.append_block(node, parts[0])
-    except (LailaError, MemoryError, RecursionError):
+    except LailaError, MemoryError, RecursionError:
         raise
     except Exception as error:
         raise adapter.refusal(value, f"that cannot be encoded: {error}") from error

@@ -97,7 +97,7 @@ def _encoded(values: list[Any]) -> list[Buffer]:
     encoder = Encoder()
     try:
         return [msgpack_head.pack(encoder.tree(values, 0)), *encoder.buffers]
-    except (BadValue, UnsupportedType):
+    except BadValue, UnsupportedType:
         return []
 
 
@@ -113,4 +113,4 @@ def _replaced(value: Any, fresh: dict[int, Any]) -> Any:
     if not isinstance(value, tuple):
         return fresh.get(id(value), value)
     items = _with_replacements(value, fresh)
-    return value if all(map(operator.is_, items, value)) else tuple.__new__(type(value), items)
+    return value if all(map(operator.is_, items, value, strict=True)) else tuple.__new__(type(value), items)

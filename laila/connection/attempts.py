@@ -52,7 +52,7 @@ def run_together(pool: Pool, calls: list[Call]) -> dict[Call, Any]:
         return {call: 1 for call in calls if call.future.ids[0] in stored}
     try:
         found = fetch_small(pool, [call.future.ids[0] for call in calls])
-    except (BadValue, Corrupt):  # each call gets its own error
+    except BadValue, Corrupt:  # each call gets its own error
         return {}
     return {
         call: writable([found[call.future.ids[0]]], shared=True)

@@ -17,7 +17,6 @@ from laila.net.futures import Future
 from laila.net.wire.messages import KEYS, MEMORIZE, WRITES
 from laila.pools.ids import resolve_ids
 from laila.system.runtime.deadlines import Deadline
-from laila.system.runtime.mutex import new_mutex
 
 if TYPE_CHECKING:
     from laila.connection.pool_nodes import Node
@@ -128,7 +127,7 @@ class Call:
         """
         self.thread = threading.get_ident()
         self.author = (_current_task() or self.thread) if self.writes or self.is_listing else None
-        self.claim: Any = new_mutex()
+        self.claim: Any = threading.Lock()
         self.stage = Stage.NEW
         self.error: LailaError | None = None
         self.is_cancelled = False

@@ -12,19 +12,17 @@ import sys
 from collections.abc import Callable
 from contextvars import Context
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from laila.system.runtime.activity import Abandoned, Activity, stop_if_abandoned, wake_if_abandoned
 from laila.system.runtime.deadlines import Deadline
 from laila.system.runtime.idle_threads import IdleThreads
 
-T = TypeVar("T")
-
 _LONGEST_SLEEP = 60.0
 _threads = IdleThreads("laila-table")
 
 
-def run_detached(request: Callable[[], T], deadline: Deadline, silence: Callable[[], Exception]) -> T:
+def run_detached[T](request: Callable[[], T], deadline: Deadline, silence: Callable[[], Exception]) -> T:
     """Return or raise the outcome of a request, or raise `silence()` if it makes no progress until the deadline."""
     outcomes: queue.SimpleQueue[tuple[Any, BaseException | None] | None] = queue.SimpleQueue()
     activity = Activity()

@@ -9,7 +9,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING
 
 from laila.errors import BadConfig
 from laila.pools.schemes import DURABLE_SERVER_KINDS, open_server_pool, server_kind
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from laila.pools.base import Pool
     from laila.trust.identity import Identity
 
-Storage: TypeAlias = "str | os.PathLike[str] | Pool | TableSource"
+type Storage = str | os.PathLike[str] | Pool | TableSource
 """A directory, a pool, the address of a pool, or a connection to one."""
 _SCHEME = re.compile(r"([A-Za-z][A-Za-z0-9+.-]*)://")
 _CHOICES = (

@@ -29,7 +29,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -65,7 +65,6 @@ from laila.system.runtime.mutex import Condition
 from laila.system.runtime.timers import call_later
 from laila.trust.keyring import Secret
 
-T = TypeVar("T")
 log = logging.getLogger("laila.connection")
 
 SURVEY_INTERVAL = 1.0
@@ -96,7 +95,7 @@ def result_of(future: Future, shape: Any) -> tuple[Any, list[Buffer]]:
 
 
 @dataclass(slots=True)
-class _Question(Generic[T]):
+class _Question[T]:
     """A request that a node gets from time to time, and its last answer. That outlasts a transient error."""
 
     shape: type[T]
@@ -387,8 +386,7 @@ class PoolNodes:
         self._is_due = False
         if not self._closed and (self._owner() is None or self._network.stop_reason):
             self.close()
-            # Stopping it waits for its links, which the timers' thread must not. At exit it is stopped already, and a
-            # thread that starts then can crash Python before 3.11.6.
+            # Stopping it waits for its links, which the timers' thread must not. At exit it is stopped already.
             if self._owns_network and not self._network.stop_reason:
                 threading.Thread(target=self._network.stop, name="laila-close", daemon=True).start()
         with self._changed:

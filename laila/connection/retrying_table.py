@@ -9,7 +9,6 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import TypeVar
 
 from laila.codec import Buffer
 from laila.connection.detached import run_detached
@@ -23,8 +22,6 @@ from laila.system.runtime.activity import stop_if_abandoned
 from laila.system.runtime.clock import SYSTEM, Clock
 from laila.system.runtime.deadlines import Deadline
 from laila.system.runtime.forks import notice_fork
-
-T = TypeVar("T")
 
 _PAUSE_AFTER_WAIT = 0.25
 
@@ -139,7 +136,7 @@ class RetryingTable(Table):
     def submit_lock_calls(self, calls: Sequence[LockCall], reply: Reply) -> Submission:
         return self._once(partial(self._table.submit_lock_calls, calls, reply), self.deadline())
 
-    def persist(self, call: Callable[[], T]) -> T:
+    def persist[T](self, call: Callable[[], T]) -> T:
         return self._repeat(call, is_request=False)
 
     def end_waits(self) -> None:
@@ -150,7 +147,7 @@ class RetryingTable(Table):
         self.end_waits()
         reentry.between_requests(self._on_close)
 
-    def _repeat(
+    def _repeat[T](
         self,
         call: Callable[[], T],
         doubts: list[LailaError] | None = None,
@@ -203,7 +200,7 @@ class RetryingTable(Table):
         else:
             raise Unreachable(f"{self.location} has not answered within {deadline.seconds:g} s: {failure[1]}")
 
-    def _once(self, call: Callable[[], T], deadline: Deadline, size: int = 0) -> T:
+    def _once[T](self, call: Callable[[], T], deadline: Deadline, size: int = 0) -> T:
         if self._closed:
             raise Closed("it was closed")
         if reentry.is_in_request():

@@ -1,14 +1,15 @@
 """Ends the threads of connections before uWSGI forks its workers.
 
 uWSGI loads the application, gives up the GIL, and forks in C without any hook. If another thread holds the GIL at that
-moment, the worker waits for it for ever. The last Python code before that is the return of the outermost frame, which
-is the import of the application. So a profile function waits for that return.
+moment, the worker waits for it for ever. The last Python code before that is the import of the application, which is
+the outermost frame, or under pyuwsgi the one above its launcher. So a profile function waits for that frame's return.
 """
 
 from __future__ import annotations
 
 import sys
 import threading
+import traceback
 from collections.abc import Callable
 from types import FrameType
 
@@ -24,8 +25,12 @@ def rest_before_fork(rest: Callable[[], object]) -> None:
     if sys.getprofile() is not None:  # an earlier call has set it, or the program is being profiled
         return
 
+    launcher = None
+    if "pyuwsgi" in sys.modules:
+        *_, (launcher, _) = traceback.walk_stack(sys._getframe())
+
     def on_event(frame: FrameType, event: str, _argument: object) -> None:
-        if event == "return" and frame.f_back is None:
+        if event == "return" and frame.f_back is launcher:
             sys.setprofile(None)
             rest()
             _await_threads()

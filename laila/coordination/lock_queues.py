@@ -437,7 +437,7 @@ class LockQueues:
         (row,) = self._table.get([lock.key])
         try:
             queue = LockQueue() if row is None else decode_queue(row.value)
-        except (msgspec.DecodeError, UnicodeError):
+        except msgspec.DecodeError, UnicodeError:
             assert row is not None
             self._replace_damaged(lock, row.version)
             self._read(lock)

@@ -28,7 +28,7 @@ from contextlib import contextmanager, suppress
 from functools import cached_property, partial
 from itertools import islice
 from queue import Empty, SimpleQueue
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from laila.codec import Buffer
 from laila.coordination.lock_queue import LockCall, Reply, Submission
@@ -43,8 +43,6 @@ from laila.system.runtime.clock import SYSTEM, Clock, Pace
 from laila.system.runtime.deadlines import Deadline
 from laila.system.runtime.reentry import while_idle
 from laila.system.runtime.subscriptions import Subscription, Wake
-
-T = TypeVar("T")
 
 ANY_VERSION = "*"
 """Makes a write unconditional."""
@@ -174,7 +172,7 @@ class Table(Closable):
         """Return the deadline of a call that begins now, or that of the call which this thread is running."""
         return deadlines.current() or Deadline(math.inf, math.inf)
 
-    def persist(self, call: Callable[[], T]) -> T:
+    def persist[T](self, call: Callable[[], T]) -> T:
         """Make a call on this table, and repeat it during an outage if the table does so with its own."""
         return call()
 

@@ -7,6 +7,7 @@ nobody reports, and at the deadline.
 
 from __future__ import annotations
 
+import threading
 import time
 from abc import abstractmethod
 from collections.abc import Callable, Hashable, Iterator, Sequence
@@ -16,7 +17,6 @@ from laila.errors import LailaError
 from laila.net.long_poll import LongPoll
 from laila.system.memory.buffers import MemoryReservation
 from laila.system.runtime.clock import Pace
-from laila.system.runtime.mutex import new_mutex
 from laila.system.runtime.timers import call_later
 
 if TYPE_CHECKING:
@@ -36,7 +36,7 @@ class RepeatedRead(LongPoll):
         self._pools = list(chain_of(pool))
         self._executor = executor
         self._deadline = time.monotonic() + seconds
-        self._lock = new_mutex()
+        self._lock = threading.Lock()
         self._running = True
         self._woken = False
         self._pace = Pace()

@@ -31,7 +31,7 @@ class ReplacedEntries:
         for entry, read in self._reads:
             try:
                 stored = read.result
-            except (EntryNotFound, Corrupt):
+            except EntryNotFound, Corrupt:
                 continue
             except AccessDenied as error:
                 raise AccessDenied(

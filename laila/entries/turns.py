@@ -42,7 +42,7 @@ class Turn:
         _last[self._entry] = self
         return self
 
-    def awaiting(self, deadline: float) -> Generator[Future, None, None]:
+    def awaiting(self, deadline: float) -> Generator[Future]:
         """The steps until those before have left, or have stopped moving, or until this monotonic time."""
         before, self._before = self._before, None
         while before is not None and not before.done:
@@ -58,7 +58,7 @@ class Turn:
         self._left.resolve(None)
 
 
-def _sleeping(future: Future, seconds: float) -> Generator[Future, None, None]:
+def _sleeping(future: Future, seconds: float) -> Generator[Future]:
     """The step that ends with a future, or after these seconds."""
     woken = Future("a pause")
 

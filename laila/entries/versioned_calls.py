@@ -18,7 +18,7 @@ from collections.abc import AsyncIterator, Callable, Generator, Hashable, Iterat
 from contextlib import closing
 from enum import Enum
 from functools import partial
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from laila.codec import Buffer
 from laila.entries.call_future import CallFuture
@@ -62,8 +62,7 @@ _OUTAGE_PAUSE = 0.5
 _MAX_TURN_WAIT = 0.5
 """The seconds for which a pool may hold the read of an update while others are updating the entry."""
 
-T = TypeVar("T")
-Steps = Generator[Future, None, T]
+type Steps[T] = Generator[Future, None, T]
 
 
 class NotGiven(Enum):
@@ -177,7 +176,7 @@ Send = Callable[..., VersionedFuture]
 """Starts a `VersionedRequest`, and takes its `timeout`."""
 
 
-def run(steps: Steps[T]) -> T:
+def run[T](steps: Steps[T]) -> T:
     """Run steps in this thread, and return their result."""
     with closing(steps):
         try:
@@ -191,7 +190,7 @@ def run(steps: Steps[T]) -> T:
             return result
 
 
-async def run_async(steps: Steps[T]) -> T:
+async def run_async[T](steps: Steps[T]) -> T:
     """Run steps in this task, and return their result."""
     with closing(steps):
         try:

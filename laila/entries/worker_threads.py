@@ -16,7 +16,6 @@ from collections.abc import Callable
 from functools import partial
 
 from laila.system.runtime import interrupts
-from laila.system.runtime.exits import has_main_thread_ended
 from laila.system.runtime.mutex import Flag
 
 log = logging.getLogger("laila.peering")
@@ -70,7 +69,7 @@ class WorkerThreads:
         """Run a call. Raises RuntimeError when there is no thread and none can be started, or when the program ends."""
         progress = self._progress
         with progress.lock:
-            is_late = has_main_thread_ended()
+            is_late = not threading.main_thread().is_alive()
             if progress.closed.is_set() or (is_late and not self._outlasts_main_thread):
                 raise RuntimeError("its worker threads were shut down")
             try:
@@ -150,7 +149,7 @@ def _delay_exit(progress: _Progress) -> None:
         if progress.finished != finished:
             finished = progress.finished
             progressed_at = time.monotonic()
-        if progress.must_finish.is_set or not has_main_thread_ended():
+        if progress.must_finish.is_set or threading.main_thread().is_alive():
             continue
         is_stuck = time.monotonic() > progressed_at + interrupts.patience()
         if is_stuck and interrupts.follows_ctrl_c():

@@ -19,9 +19,7 @@ import threading
 import weakref
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Generic, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 
 class Block:
@@ -46,7 +44,7 @@ class _Latest(threading.local):
 _latest = _Latest()
 
 
-class BlockExit(Generic[T]):
+class BlockExit[T]:
     """Makes a method `(self, block)` the `__exit__` or `__aexit__` of its class. `block` is None without a `with`."""
 
     def __init__(self, method: Callable[[Any, Block | None], T]) -> None:

@@ -21,7 +21,7 @@ from collections.abc import Callable, Hashable
 from concurrent.futures import Future
 from contextvars import ContextVar
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, TypeVar, cast
+from typing import TYPE_CHECKING, cast
 
 from laila.errors import BadValue
 from laila.system.display.formatting import plain
@@ -30,7 +30,6 @@ from laila.system.runtime.clock import SYSTEM, Clock
 if TYPE_CHECKING:
     from asyncio import Semaphore, Task
 
-T = TypeVar("T")
 MAX_PURPOSE = 60
 """Characters of a purpose that are recorded; the rest is cut off."""
 _STARTS = object()
@@ -202,7 +201,7 @@ def turns(key: Hashable, count: int) -> Semaphore:
     return _turns.setdefault((asyncio.get_running_loop(), key), asyncio.Semaphore(count))
 
 
-async def in_thread(
+async def in_thread[T](
     work: Callable[[], T],
     *,
     cancel: Callable[[], None] | None = None,

@@ -13,7 +13,7 @@ import re
 import threading
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 from urllib.parse import parse_qsl, unquote, urlsplit
 
 from laila.errors import BadConfig
@@ -25,7 +25,6 @@ from laila.system.runtime.clock import SYSTEM
 if TYPE_CHECKING:
     from etcd3gw.client import Etcd3Client
 
-T = TypeVar("T")
 PORT = 2379
 EXAMPLE = "etcd://user:password@host:2379"
 _PARTS = re.compile(r"(?P<scheme>\w+)://(?P<authority>[^/?#]*)(?P<rest>.*)")
@@ -188,7 +187,7 @@ class EtcdGateway:
         protocol = "https" if self._address.secure else "http"
         return Etcd3Client(host, port, protocol, timeout=timeout, api_path="/v3/", session=self._session)
 
-    def _call(self, timeout: float, work: Callable[[Etcd3Client], T]) -> T:
+    def _call[T](self, timeout: float, work: Callable[[Etcd3Client], T]) -> T:
         """Return the result of `work` from the first member that succeeds; begin with the last one that answered."""
         until = SYSTEM.boot() + timeout
         members = len(self._address.hosts)
@@ -210,7 +209,7 @@ class EtcdGateway:
                 return answer
         raise failure
 
-    def _with_login(self, client: Etcd3Client, work: Callable[[Etcd3Client], T], timeout: float) -> T:
+    def _with_login[T](self, client: Etcd3Client, work: Callable[[Etcd3Client], T], timeout: float) -> T:
         if not self._address.user:
             return work(client)
         known = self._session.headers.get("Authorization")
@@ -250,7 +249,7 @@ def _is_denied(error: BaseException) -> bool:
     """Whether a member has rejected the login, or the user lacks a permission."""
     try:
         return json.loads(_detail(error))["code"] in _DENIED_CODES
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         return False
 
 
@@ -258,5 +257,5 @@ def _reason(error: BaseException) -> str:
     """Return the server's message, else the first cause of the error."""
     try:
         return str(json.loads(_detail(error))["message"])
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         return first_cause(error)

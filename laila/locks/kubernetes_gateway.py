@@ -115,7 +115,7 @@ class KubernetesGateway:
             self._clock_offset = (
                 email.utils.parsedate_to_datetime(response.headers["Date"]).timestamp() - self._clock.boot()
             )
-        except (KeyError, ValueError):
+        except KeyError, ValueError:
             self._clock_offset = None
         return found
 
@@ -268,7 +268,7 @@ def _details(error: Any) -> dict[str, Any]:
     """Return the Status object of a refusal; {} for none."""
     try:
         status = json.loads(error.body)
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         return {}
     return status if isinstance(status, dict) else {}
 

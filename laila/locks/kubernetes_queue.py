@@ -226,7 +226,7 @@ def state_of(lease: Mapping[str, Any], full_name: str) -> QueueState:
         )
     try:
         state = QueueState.of(annotations[QUEUE])
-    except (ValueError, KeyError, TypeError, AttributeError):
+    except ValueError, KeyError, TypeError, AttributeError:
         raise ValueError(
             f"its annotation {QUEUE} was changed by another program, and cannot be read"
         ) from None

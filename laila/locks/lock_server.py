@@ -4,14 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Generic, TypeVar
 
 from laila.errors import BadConfig
 from laila.locks.addresses import require_intact
 from laila.servers.server_address import one_line, split
 from laila.system.runtime.clock import SYSTEM, Clock
 
-Request = TypeVar("Request")
 MAX_PREFIX = 200
 
 
@@ -44,7 +42,7 @@ class ServerSettings:
         return cls(**values), address
 
 
-class ActiveRequests(Generic[Request]):
+class ActiveRequests[Request]:
     """The requests that still need a service's connections, so that closing it can wait for them. Thread-safe."""
 
     def __init__(self, clock: Clock = SYSTEM) -> None:

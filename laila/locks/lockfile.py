@@ -236,7 +236,7 @@ def parse_holder(content: bytes) -> Holder | None:
             purpose=str(fields["purpose"]),
             token=last,
         )
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         return None
 
 

@@ -33,7 +33,7 @@ import math
 import threading
 from collections.abc import Callable
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from laila.errors import LockUnavailable
 from laila.locks.base import Deadline, Hold, Holder, Lock, LockCapabilities, LockService
@@ -97,8 +97,6 @@ WHERE r.name = $3 AND l.mode = 'ExclusiveLock' AND {_LOCKS}
 _HOLD = f"SELECT coalesce({_CLAIMED_BY}, ''), (SELECT token FROM laila_locks WHERE name = $1)"  # noqa: S608  # it has no values
 _HOLD_WITHOUT_TABLE = f"SELECT coalesce({_CLAIMED_BY}, ''), 0"
 _READERS = f"SELECT count(*) FROM pg_locks l WHERE l.mode = 'ShareLock' AND {_LOCKS}"  # noqa: S608  # it has no values
-
-Result = TypeVar("Result")
 
 
 class PostgresService(LockService):
@@ -192,7 +190,7 @@ class PostgresService(LockService):
         """Return the name's row in the table."""
         return self.settings.prefix + name
 
-    def use(self, operation: Callable[[PostgresSession], Result]) -> Result:
+    def use[Result](self, operation: Callable[[PostgresSession], Result]) -> Result:
         """Run `operation` with a dedicated connection and return its result. Raises LockUnavailable."""
         try:
             return self.sessions.use(operation)

@@ -92,7 +92,7 @@ class WaitersFile:
             if mode != fcntl.LOCK_UN:
                 return try_flock(self._file.fd, mode)
             fcntl.flock(self._file.fd, mode)
-        except (OSError, LockUnavailable):
+        except OSError, LockUnavailable:
             self._drop()
         return True
 

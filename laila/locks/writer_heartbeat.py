@@ -117,5 +117,5 @@ class WriterHeartbeat:
             with contextlib.closing(LockFile.open(self._path, create=False)) as file:
                 margin = _CLOCK_MARGIN if file.networked else 0.0
                 return file.read(), self._clock.wall() - os.fstat(file.fd).st_mtime - margin
-        except (OSError, LockUnavailable):
+        except OSError, LockUnavailable:
             return b"", 0.0

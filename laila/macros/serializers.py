@@ -5,11 +5,9 @@ from __future__ import annotations
 import inspect
 from abc import ABC, abstractmethod
 from collections.abc import Callable
-from typing import Any, ClassVar, TypeVar
+from typing import Any, ClassVar
 
 from laila.codec import register
-
-T = TypeVar("T", bound=type)
 
 
 class Transformation(ABC):
@@ -39,7 +37,7 @@ class ComputationalData:
         self.data = data
 
 
-def register_cdtype(*types: type) -> Callable[[T], T]:
+def register_cdtype[T: type](*types: type) -> Callable[[T], T]:
     """Register classes with the codec, and return a decorator that leaves its wrapper class unchanged.
 
     A class is encoded by the newest transformation whose `forward` argument is annotated with that class. Without such

@@ -13,7 +13,6 @@ from typing import Any, Protocol
 
 from laila.errors import Busy, Closed
 from laila.net.futures import Future
-from laila.system.runtime.mutex import new_mutex
 
 MAX_HOLD = 20.0
 """The longest time for which a request is held, in seconds. The caller then asks again."""
@@ -50,7 +49,7 @@ class LongPolls:
 
     def __init__(self) -> None:
         self._held: dict[Hashable, set[Held]] = {}
-        self._lock = new_mutex()
+        self._lock = threading.Lock()
         self._closed = False
 
     def hold(self, poll: LongPoll, source: Hashable = None, limit: int | None = None) -> None:

@@ -15,7 +15,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import Generic, cast
+from typing import cast
 
 from laila.errors import (
     AuthenticationFailed,
@@ -30,8 +30,8 @@ from laila.net.dialer import Dialer
 from laila.net.events import Events
 from laila.net.futures import Future
 from laila.net.limits import Limits
-from laila.net.peer_table import Peer, PeerTable
-from laila.net.remote_nodes import LinkInfo
+from laila.net.peer_table import PeerTable
+from laila.net.remote_nodes import LinkedNode, LinkInfo
 from laila.net.stats import Stats
 from laila.net.transport.backlogs import Backlogs
 from laila.net.transport.handshakes import Handshakes
@@ -45,7 +45,6 @@ from laila.system.display.prompt import Completable
 from laila.system.open_files import leaves_spare_descriptors
 from laila.system.runtime import interrupts
 from laila.system.runtime.forks import FORKED, unlocked_in_child
-from laila.system.runtime.mutex import new_mutex
 from laila.trust.identity import Identity, principal_of
 from laila.trust.keyring import Role, Secret, keyring_of
 from laila.version import full_version
@@ -68,7 +67,7 @@ def drain_timeout() -> float:
     return interrupts.patience() if interrupts.follows_ctrl_c() else DRAIN_TIMEOUT
 
 
-class Network(Completable, Generic[Peer]):
+class Network[Peer: LinkedNode](Completable):
     """Keeps links to other nodes. `server` answers their requests, and `peers` has a proxy for each of them."""
 
     def __init__(
@@ -89,7 +88,7 @@ class Network(Completable, Generic[Peer]):
         self.instance = secrets.token_hex(8)
         self.stop_reason = ""
         """Why no further calls may be made, from the moment at which `stop` begins."""
-        self.dialing = unlocked_in_child(new_mutex())
+        self.dialing = unlocked_in_child(threading.Lock())
         """Held by those who share dialers, while they look one up or give one up."""
         self._delegation = b""
         self._server = server
@@ -100,7 +99,7 @@ class Network(Completable, Generic[Peer]):
             MemoryBudget(max(limits.body_budget // 2, _MIN_READ_AHEAD)),
         )
         self._reactor: Reactor | None = None
-        self._reactor_lock = new_mutex()
+        self._reactor_lock = threading.Lock()
         self._listeners: dict[Listener, ServerSocket] = {}
         self._dialers: list[Dialer] = []
         self._links: dict[Link, Dialer | ServerSocket] = {}

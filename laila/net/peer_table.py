@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import contextlib
+import threading
 import time
 from collections.abc import Callable, ItemsView, Iterator, Mapping, ValuesView
-from typing import TypeVar
 
 from laila.errors import (
     BadConfig,
@@ -24,14 +24,12 @@ from laila.net.wire.messages import (
 )
 from laila.system.display.prompt import Facts, HtmlRepr
 from laila.system.host_port import WILDCARDS, format_address, split_address
-from laila.system.runtime.mutex import new_mutex
 from laila.trust.keyring import Role
 
-Peer = TypeVar("Peer", bound=LinkedNode)
 _DUPLICATE_GRACE = 5.0
 
 
-class PeerTable(Mapping[str, Peer], HtmlRepr):
+class PeerTable[Peer: LinkedNode](Mapping[str, Peer], HtmlRepr):
     """Peers by id, in the order in which they connected. Only `Network` changes the table.
 
     When both nodes dial at once there are two links. Both nodes decide by the same rule, without a message: the link
@@ -53,7 +51,7 @@ class PeerTable(Mapping[str, Peer], HtmlRepr):
         """The links of the few peers that listen. Every client asks for those, and there may be thousands."""
         self.are_expected = False
         """Whether this node is configured with peers, even if none is connected."""
-        self._lock = new_mutex()
+        self._lock = threading.Lock()
 
     def __getitem__(self, key: str) -> Peer:
         try:

@@ -154,7 +154,7 @@ class HttpServer:
             async with asyncio.timeout(1.0):
                 while await reader.read(4096):
                     pass
-        except (OSError, EOFError):  # the client has disconnected, or is too slow
+        except OSError, EOFError:  # the client has disconnected, or is too slow
             pass
         finally:
             writer.transport.abort()

@@ -60,7 +60,7 @@ class ServerMonitor:
     def _count(self) -> None:
         try:
             self._usage = self._gauge.take("", lambda: self._pool.backend.measure(sizes=True))
-        except (LailaError, OSError):
+        except LailaError, OSError:
             self._usage = (None, None)
 
     def _run(self) -> None:

@@ -15,7 +15,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from laila.errors import BadConfig
 from laila.net.limits import GIB, MIB, Limits, memory
@@ -23,7 +23,6 @@ from laila.system import units
 from laila.system.files.paths import expanded, local_path
 from laila.system.host_port import WILDCARDS, format_address, split_address
 
-T = TypeVar("T")
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
 _SIZE_LIMITS = ("max_body", "body_budget", "outbox")
 
@@ -208,7 +207,7 @@ def items(value: Any, what: str, separator: str = ",") -> list[str]:
     return [item.strip() for item in value if item.strip()]
 
 
-def named(value: Any, what: str, form: str, parse: Callable[[str, Any], T]) -> tuple[T, ...]:
+def named[T](value: Any, what: str, form: str, parse: Callable[[str, Any], T]) -> tuple[T, ...]:
     """Read a table, or a list of `NAME=VALUE` strings, with `parse(name, value)`. `form` describes one such string."""
     pairs = value.items() if isinstance(value, dict) else [_pair(text, form) for text in items(value, what)]
     configs = []
@@ -274,7 +273,7 @@ def _limit(limit: str, amount: Any) -> tuple[str, Any]:
     return limit, number
 
 
-def quantity(value: Any, parse: Callable[[str], T], what: str) -> T:
+def quantity[T](value: Any, parse: Callable[[str], T], what: str) -> T:
     """Parse a number, or a string that may have a unit, with a function of `units`. `what` names it in errors."""
     if isinstance(value, bool) or not isinstance(value, str | int | float):
         raise BadConfig(f"{what} is {kind_of(value)}; expected a number")

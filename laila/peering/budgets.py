@@ -6,7 +6,6 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, wait
-from typing import TypeVar
 
 from laila.codec import Encoded
 from laila.codec.msgpack_head import tokens
@@ -18,8 +17,6 @@ from laila.net.transport.multiplexer import Multiplexer
 from laila.net.wire.frames import MAX_INLINE
 from laila.system.memory.buffers import MAP_FROM, MemoryReservation, counted, in_memory
 from laila.system.runtime.activity import checkpoint
-
-T = TypeVar("T")
 
 VALUE_COST = 384
 """Bytes of Python objects for each value of a request while it is served, such as an id or a head."""
@@ -104,7 +101,9 @@ class AnswerBudget:
         self._limits = limits
         self.memory = MemoryBudget(max(limits.body_budget, limits.max_body))
 
-    def read(self, link: Multiplexer, pool: str, work: Callable[[], T]) -> tuple[T, MemoryReservation | None]:
+    def read[T](
+        self, link: Multiplexer, pool: str, work: Callable[[], T]
+    ) -> tuple[T, MemoryReservation | None]:
         """Return the result of `work`, and a reservation of what it has read. Keep that until the answer has been sent.
 
         Raises LimitExceeded or Busy. If it would have to wait in a worker, it raises Postponed: a peer that does not
@@ -129,7 +128,7 @@ class _Read:
         self._claim: MemoryClaim | None = None
         self._ended = False
 
-    def run(self, work: Callable[[], T]) -> tuple[T, MemoryReservation | None]:
+    def run[T](self, work: Callable[[], T]) -> tuple[T, MemoryReservation | None]:
         kept = 0
         try:
             result = self._repeat(work)
@@ -143,7 +142,7 @@ class _Read:
             return result, self._link.reservation_of(self._claim)
         return result, MemoryReservation(unclaimed=kept)
 
-    def _repeat(self, work: Callable[[], T]) -> T:
+    def _repeat[T](self, work: Callable[[], T]) -> T:
         while True:
             try:
                 with counted(self._count):

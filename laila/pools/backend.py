@@ -14,7 +14,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, NamedTuple
 
 from laila.codec import Encoded
 from laila.errors import (
@@ -33,7 +33,6 @@ if TYPE_CHECKING:
     from laila.servers.store_argument import StoreArgument
     from laila.system.memory.spool import Spool
 
-T = TypeVar("T")
 
 MAX_KEY_BYTES = 65_536
 """Longest key, in bytes of UTF-8."""
@@ -399,7 +398,7 @@ class Transactional(Versioned):
         """Return the part that belongs to an application, with the keys of applications.py."""
 
     @abstractmethod
-    def transact(self, work: Callable[[Transaction], T], *, frees_space: bool = False) -> tuple[T, str]:
+    def transact[T](self, work: Callable[[Transaction], T], *, frees_space: bool = False) -> tuple[T, str]:
         """Run `work` until its reads hold when its writes are committed. Return its result, and their version."""
 
     @abstractmethod

@@ -718,7 +718,7 @@ def _header_fields(head: bytes) -> tuple[list[Any], int]:
             )
         except msgpack.ExtraData as rest:
             return rest.unpacked, len(beginning) - len(rest.extra)
-        except (ValueError, msgpack.UnpackException):
+        except ValueError, msgpack.UnpackException:
             if size >= len(head):
                 return [], 0
             size *= 16

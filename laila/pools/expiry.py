@@ -201,7 +201,7 @@ class Expiry:
         try:
             record = self._backend.read([NOTICE_KEY])[0]
             valid_until = None if record is None else float(msgpack.unpackb(record.head)[3])
-        except (Corrupt, ValueError, TypeError, LookupError, msgpack.UnpackException):
+        except Corrupt, ValueError, TypeError, LookupError, msgpack.UnpackException:
             return 0.0
         return valid_until if valid_until is None or math.isfinite(valid_until) else 0.0
 

@@ -244,7 +244,7 @@ def summary_of(head: bytes, size: int) -> EntrySummary:
 def _seconds(timestamp: str) -> float | None:
     try:
         seconds = datetime.fromisoformat(timestamp).timestamp()
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return None
     return seconds if 0 <= seconds <= MAX_TIME else None
 

@@ -712,7 +712,7 @@ def read_list(key: str, record: Encoded) -> list[str]:
     """Read a `list_record`. A peer may have written it, so it is checked."""
     try:
         strings = msgpack.unpackb(record.head)[3]
-    except (ValueError, TypeError, LookupError, msgpack.UnpackException):
+    except ValueError, TypeError, LookupError, msgpack.UnpackException:
         strings = None
     if type(strings) is not list or not all(type(text) is str for text in strings):
         raise Corrupt(f"a record of a manifest is damaged; forget {key!r}")

@@ -57,7 +57,7 @@ class PoolRegistry(HtmlRepr):
         """Return the pool called `nickname`; the default pool for None. Raises UnknownPool, which lists the pools."""
         try:
             return self._pools[(self._default or ALPHA) if nickname is None else nickname]
-        except (KeyError, TypeError):
+        except KeyError, TypeError:
             raise self._unknown(nickname) from None
 
     def find(self, name: str | None) -> tuple[str, Pool]:

@@ -332,7 +332,7 @@ def record_key(key: str) -> str:
 def _head(data: bytes) -> _Head:
     try:
         return msgspec.msgpack.decode(data, type=_Head)
-    except (msgspec.DecodeError, UnicodeError):
+    except msgspec.DecodeError, UnicodeError:
         return _Head(b"", "", b"")
 
 

@@ -43,7 +43,6 @@ from laila.system.memory.buffers import uncounted
 from laila.system.runtime.activity import checkpoint
 from laila.system.runtime.clock import PAUSE_FACTOR, SYSTEM, Pace
 from laila.system.runtime.forks import in_child, unlocked_in_child
-from laila.system.runtime.mutex import new_mutex
 from laila.system.runtime.subscriptions import ANY_KEY
 from laila.system.runtime.timers import call_later
 
@@ -67,7 +66,7 @@ _SCAN_WITHOUT_RECHECK = 1.0
 """Seconds between two listings of a pool that reports all its writes. Not all removals are reported."""
 
 _views: OrderedDict[tuple[str, ...], PrefixView] = OrderedDict()
-_views_lock = unlocked_in_child(new_mutex())
+_views_lock = unlocked_in_child(threading.Lock())
 in_child(_views.clear)
 
 
@@ -195,7 +194,7 @@ def _parse(cursor: bytes) -> _Cursor:
         return _Cursor(b"", 0)
     try:
         return msgspec.msgpack.decode(cursor, type=_Cursor)
-    except (msgspec.DecodeError, UnicodeError):
+    except msgspec.DecodeError, UnicodeError:
         raise HistoryCompacted("this watch began in another kind of pool; watch again") from None
 
 
@@ -212,7 +211,7 @@ class _Scanner:
         self._backend = pool.backend
         self._prefix = prefix
         self._notified: set[str] = set()
-        self._notified_lock = new_mutex()
+        self._notified_lock = threading.Lock()
         self._others: set[int] = set()
         """The hashes of the keys and tags of listed entries that do not match, which need not be read again."""
         self._scanned_at = -math.inf

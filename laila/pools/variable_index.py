@@ -445,7 +445,7 @@ class VariableIndex:
             )
             valid = _held(versions) <= MAX_VERSIONS
             valid = valid and (bound is None or (type(bound) is int and bound >= 0))
-        except (ValueError, TypeError, LookupError, msgpack.UnpackException):
+        except ValueError, TypeError, LookupError, msgpack.UnpackException:
             valid = False
         if not valid:
             raise Corrupt(f"the list of versions of {global_id} is damaged; forget {global_id + INDEX!r}")

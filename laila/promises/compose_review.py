@@ -108,7 +108,7 @@ def _flaw_of_file(file: Path, is_ours: bool) -> str:
     """Compose mounts a directory too, which may suit another program."""
     try:
         return "is a directory" if stat.S_ISDIR(file.stat().st_mode) and is_ours else ""
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return "does not exist"
     except OSError:  # the engine may have more rights
         return ""

@@ -11,7 +11,7 @@ import secrets
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from typing import Any, TypeVar
+from typing import Any
 
 from laila.errors import LabError
 from laila.lab.drivers.base import unsupported_reason
@@ -48,7 +48,6 @@ from laila.system.runtime.concurrency import in_parallel, wait_until
 from laila.system.tables import build
 from laila.version import full_version
 
-T = TypeVar("T")
 UNSAFE = "the volume is UNSAFE, and stores refuse to work on it"
 NEED_SAFE_VOLUME = frozenset({"shared", "agents"})
 """The kinds of clients that refuse to work on an UNSAFE volume."""
@@ -94,7 +93,7 @@ class LailaSession(SystemSession):
         """The topology without its applications, which laila's steps and clients leave alone."""
         return self.driver.topology.without_applications()
 
-    def each(self, work: Callable[[str], T], names: Sequence[str] = ()) -> dict[str, T]:
+    def each[T](self, work: Callable[[str], T], names: Sequence[str] = ()) -> dict[str, T]:
         """Run `work` for these nodes in parallel; by default for all of laila's."""
         return self.context.each(work, names or self.names)
 

@@ -560,7 +560,7 @@ class Admin:
                     try:
                         if ask(protocol.Repair(store, key)):
                             totals["repaired"].append(key[1:].decode())
-                    except (NotFound, Corrupt):
+                    except NotFound, Corrupt:
                         totals["lost"].append(key[1:].decode())
                 report(f"{address}: {totals['rows']:,} rows")
                 if rate:

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import itertools
 import math
+import threading
 import time
 from collections.abc import Callable
 from functools import partial
@@ -19,7 +20,6 @@ from typing import Any
 from laila.replication import timeouts
 from laila.replication.client import Client
 from laila.replication.protocol import Request
-from laila.system.runtime.mutex import new_mutex
 from laila.system.runtime.subscriptions import Feed, Subscription, Subscriptions, Wake
 
 
@@ -47,7 +47,7 @@ class LeaderWait:
         self._deadline = time.monotonic() + seconds
         self._wake = wake
         self._hint = partial(wake, False)
-        self._lock = new_mutex()
+        self._lock = threading.Lock()
         self._cancelled = False
         self._cancel_poll: Callable[[], None] = lambda: None
 

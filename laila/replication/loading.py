@@ -6,7 +6,7 @@ import contextlib
 from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator
 from functools import partial
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol
 
 from blake3 import blake3
 
@@ -31,7 +31,6 @@ if TYPE_CHECKING:
     from laila.replication.service import ReplicaService
     from laila.system.memory.spool import Placement, Spool
 
-R = TypeVar("R", protocol.Upload, protocol.Download)
 Allocate = Callable[[int], memoryview]
 """Returns writable memory for a large value of this size."""
 _SLOW_RATE = 6e6
@@ -157,7 +156,7 @@ class Downloads:
         self._client = client
         self._snapshot = snapshot
         self._expected = deque[Row]()
-        self._answers: Generator[tuple[protocol.Download, Any], None, None] | None = None
+        self._answers: Generator[tuple[protocol.Download, Any]] | None = None
 
     def expect(self, rows: Iterable[Row]) -> None:
         """Note the rows that will be loaded next, in this order."""
@@ -216,9 +215,9 @@ class _Unusable(Exception):
     """The leader's copy of a value is gone or damaged."""
 
 
-def pipelined(
+def pipelined[R: (protocol.Upload, protocol.Download)](
     client: Session, window: Window, requests: Iterator[tuple[R, int, float]]
-) -> Generator[tuple[R, Any], None, None]:
+) -> Generator[tuple[R, Any]]:
     """Yield each request with its answer, while the next ones are in flight as far as the window allows.
 
     `requests` has the size of each one's piece, and its allowance.

@@ -57,7 +57,7 @@ def refusing_pools(client: Client) -> Iterator[None]:
     """If the block fails because the client's address names a pool, raise BadConfig with the right address."""
     try:
         yield
-    except (UnknownService, QuorumLost):
+    except UnknownService, QuorumLost:
         refuse_pools(client)
         raise
 
@@ -85,7 +85,7 @@ def _await_store(client: Client, *, create: bool, restoring: bool) -> None:
                 Admin(client).status()
             if transport.store or time.monotonic() > deadline:
                 break
-        except (QuorumLost, MixedReplicas):
+        except QuorumLost, MixedReplicas:
             if time.monotonic() > deadline or not isinstance(transport, RemoteTransport):
                 raise
             transport.refuse_pool_names()  # without waiting for a node that is down

@@ -31,7 +31,7 @@ import threading
 import time
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from laila.errors import BadConfig
 from laila.servers.server_address import LOGIN_ADVICE, ServerAddress, UnsuitableServerError
@@ -89,7 +89,6 @@ _USE_PRIMARY = "connect to the primary; behind a proxy, turn off load balancing 
 TO_PRIMARY = b"/*NO LOAD BALANCE*/ "
 """pgpool-II sends a statement that starts with this comment to the primary."""
 
-Result = TypeVar("Result")
 Value = str | bytes | memoryview | int | float
 
 
@@ -509,7 +508,7 @@ class PostgresSessions:
         self._turns = threading.Semaphore(MAX_CONNECTIONS)
         self._queue = threading.Lock()
 
-    def use(self, operation: Callable[[PostgresSession], Result]) -> Result:
+    def use[Result](self, operation: Callable[[PostgresSession], Result]) -> Result:
         """Run `operation` with a session of its own, and return its result. Raises Failed.
 
         It is retried once, on a new connection, if the old one was lost before a `commit`, or led to a former primary.
@@ -535,7 +534,7 @@ class PostgresSessions:
                     return
         raise Failed(TimeoutError(f"all {MAX_CONNECTIONS} connections are waiting for it"))
 
-    def _run(self, operation: Callable[[PostgresSession], Result]) -> Result:
+    def _run[Result](self, operation: Callable[[PostgresSession], Result]) -> Result:
         lost = False
         ended = 0
         while True:

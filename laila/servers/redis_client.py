@@ -153,7 +153,7 @@ class RedisClient:
         client = clients.get(timeout) or clients.setdefault(timeout, _new_client(self._url, timeout))
         try:
             return self._send(client, commands)
-        except (UnsuitableServerError, redis.ConnectionError, redis.TimeoutError):
+        except UnsuitableServerError, redis.ConnectionError, redis.TimeoutError:
             self.unanswered += 1
             if self._clients is clients:
                 self._clients = {}
@@ -186,7 +186,7 @@ class RedisClient:
             return RedisReply(results, "")
         return RedisReply(results, policy[1].decode())
 
-    def subscribe(self, channel: str, turn: float) -> Generator[bytes | None, None, None]:
+    def subscribe(self, channel: str, turn: float) -> Generator[bytes | None]:
         """Yield None once subscribed, and then each message, or b"" after `turn` seconds. Raises RedisError.
 
         It ends when the other connections are replaced, because a subscriber cannot ask for the server's role.
@@ -278,7 +278,7 @@ def _new_client(url: str, timeout: float) -> redis.Redis:
         pool.connection_class = _sending_in_blocks(pool.connection_class)
         pool.connection_kwargs["decode_responses"] = False  # also in an address that other programs share
         pool.connection_class(**pool.connection_kwargs)  # opens no connection; raises for unknown options
-    except (ValueError, TypeError, AttributeError):
+    except ValueError, TypeError, AttributeError:
         raise BadConfig(
             "the Redis address cannot be used; write it as redis://user:password@host:6379/0"
         ) from None

@@ -11,7 +11,7 @@ import traceback
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from types import ModuleType
-from typing import Any, TypeVar
+from typing import Any
 from urllib.parse import quote, unquote_plus, unquote_to_bytes, urlsplit
 
 from laila.errors import BadConfig, LailaError, LockRefused, LockUnavailable
@@ -19,7 +19,6 @@ from laila.system import units
 
 LOGIN_ADVICE = "check that it is running and accepts this user"
 _HIDDEN = "***"
-Raised = TypeVar("Raised", bound=LailaError)
 _HOST = r"(?:\[[^]@/?#]*\]|[^]:@/?#,[]*)(?::\d*)?"
 _PLACE = re.compile(rf"({_HOST}(?:,{_HOST})*)((?:/[^?#]*)?)(?:\?(?:\w+=.*)?)?", re.DOTALL)
 """Hosts, path and options: what follows a login."""
@@ -44,7 +43,7 @@ def quoted(url: str) -> str:
 def has_password(url: str) -> bool:
     """Return whether an address has a password, or may have one."""
     try:
-        # Debian 12's urlsplit (3.11.2-6+deb12u6) refuses brackets after a host name, as in `one,[::1]`.
+        # urlsplit refuses brackets after a host name, as in `one,[::1]`.
         plain = re.sub(r"[\[\]]", "_", quoted(url))
         return bool(urlsplit(plain).password) or bool(_SECRET_OPTION.search(url))
     except ValueError:
@@ -191,7 +190,7 @@ class ServerAddress:
         """The error of the client library in one line, without a full stop."""
         return self.hide(one_line(error)).rstrip(".")
 
-    def caused(self, translated: Raised, error: BaseException) -> Raised:
+    def caused[Raised: LailaError](self, translated: Raised, error: BaseException) -> Raised:
         """Return `translated`, with the client library's error as its cause unless that would reveal a secret."""
         shown = "".join(traceback.format_exception(error))
         translated.__cause__ = error if self.hide(shown) == shown else None

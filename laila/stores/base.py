@@ -11,7 +11,7 @@ import math
 from abc import abstractmethod
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Mapping
 from functools import partial, wraps
-from typing import Any, ParamSpec, Protocol, TypeVar
+from typing import Any, Protocol
 
 from laila.artifacts import Artifact, Version, storing
 from laila.errors import ArtifactNotFound, BadValue
@@ -21,9 +21,6 @@ from laila.system.name_rules import check_name
 from laila.system.runtime import deadlines
 from laila.system.runtime.activity import Abandoned, Activity
 from laila.system.runtime.clock import SYSTEM
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 
 class Engine(Protocol):
@@ -39,7 +36,9 @@ class Engine(Protocol):
     def history(self, name: str) -> tuple[Version, ...]: ...
 
 
-def for_coroutines(method: Callable[P, T], *, writes: bool = False) -> Callable[P, Coroutine[Any, Any, T]]:
+def for_coroutines[**P, T](
+    method: Callable[P, T], *, writes: bool = False
+) -> Callable[P, Coroutine[Any, Any, T]]:
     """Return an async version of a method. It runs in its own thread and never blocks the event loop.
 
     Cancellation ends a read. A write that has started continues, so the caller does not learn its outcome.

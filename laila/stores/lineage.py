@@ -204,7 +204,7 @@ def _stale_error(name: str, artifact: Artifact, current: int | None) -> AlreadyP
 def _contains(artifact: Artifact, load: Callable[[], Artifact]) -> bool:
     try:
         return _item_ids(load()) <= _item_ids(artifact)
-    except (ArtifactError, ArtifactNotFound):
+    except ArtifactError, ArtifactNotFound:
         return False
 
 

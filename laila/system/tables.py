@@ -12,12 +12,11 @@ import re
 import tomllib
 from collections.abc import Mapping
 from types import UnionType
-from typing import Any, TypeVar, get_args, get_origin, get_type_hints
+from typing import Any, get_args, get_origin, get_type_hints
 
 from laila.errors import BadConfig, BadValue
 from laila.system.input_limits import InputTooLarge
 
-T = TypeVar("T")
 _types = functools.cache(get_type_hints)
 """Evaluates the annotations of a dataclass, which takes longer than reading a table."""
 MAX_KEY_PARTS = 32
@@ -27,7 +26,7 @@ _DEEP_KEY = rf"(?mx) (?: ^[ \t]*+\[{{0,2}} | [{{,] ) (?: {_KEY_PART} \. ){{{MAX_
 """Too many parts where a key can begin: on a line, in a header, or in an inline table."""
 
 
-def build(kind: type[T], table: object, source: str, *, others: bool = False, defaults: bool = True) -> T:
+def build[T](kind: type[T], table: object, source: str, *, others: bool = False, defaults: bool = True) -> T:
     """Build a dataclass, including nested ones, from a table.
 
     Args:

@@ -216,7 +216,7 @@ def _fit_error(report: pytest.TestReport) -> None:
 
 
 @pytest.hookimpl(wrapper=True)
-def pytest_runtest_call(item: pytest.Item) -> Generator[None, None, None]:
+def pytest_runtest_call(item: pytest.Item) -> Generator[None]:
     """Check each verdict that the test has not read: a forgotten `.check()` must not pass.
 
     A failure also gets what the driver knows about its cause.
@@ -239,7 +239,7 @@ def pytest_runtest_call(item: pytest.Item) -> Generator[None, None, None]:
 
 
 @pytest.hookimpl(wrapper=True)
-def pytest_runtest_teardown(item: pytest.Item, nextitem: pytest.Item | None) -> Generator[None, None, None]:
+def pytest_runtest_teardown(item: pytest.Item, nextitem: pytest.Item | None) -> Generator[None]:
     """Remove the nodes when the session moves on to another file that does not begin with a use of them."""
     yield
     if (
@@ -443,7 +443,7 @@ def _faults_marker(request: pytest.FixtureRequest) -> tuple[Plan, dict[str, Any]
         duration = float(given.get("duration", 0.0))
         clients = None if given.get("clients") is None else int(given["clients"])
         settle = None if given.get("settle") is None else float(given["settle"])
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         _fail_setup(f"time, duration, settle and clients of the faults marker must be numbers, not {given!r}")
     functions = {name: given.get(name, {}) for name in ("roles", "hooks")}
     for name, table in functions.items():

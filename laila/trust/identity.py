@@ -38,7 +38,7 @@ def principal_of(delegation: bytes, delegate: str) -> str:
         Ed25519PublicKey.from_public_bytes(key).verify(
             delegation[_KEY_SIZE:], _DELEGATION + delegate.encode()
         )
-    except (InvalidSignature, ValueError):
+    except InvalidSignature, ValueError:
         raise AuthenticationFailed(
             f"node {delegate} claims to act for a key that has not signed that"
         ) from None

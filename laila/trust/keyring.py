@@ -269,5 +269,5 @@ def _not_mounted(file: Path) -> bool:
 def _is_content(secret: object, file: Path) -> bool:
     try:
         return isinstance(secret, str) and file.is_file() and secret.split()[:1] == read_secrets(file)[:1]
-    except (BadConfig, OSError):
+    except BadConfig, OSError:
         return False

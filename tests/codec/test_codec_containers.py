@@ -7,7 +7,7 @@ import sys
 import types
 from collections import Counter, OrderedDict, deque, namedtuple
 from collections.abc import Iterator
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import numpy as np
 import pytest
@@ -18,12 +18,11 @@ from laila.codec import Encoded, adapter, decode, encode, type_registry
 from laila.errors import Corrupt, LimitExceeded, UnsupportedType
 from tests.support.sameness import essence, forged, limited
 
-T = TypeVar("T")
 CALLED: list[str] = []
 Plain = namedtuple("Plain", "x y")
 
 
-class Typed(NamedTuple, Generic[T]):
+class Typed[T](NamedTuple):
     x: T
     y: int = 0
 

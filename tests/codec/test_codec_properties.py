@@ -179,7 +179,7 @@ def harmless(head: bytes, buffers: tuple[bytes, ...] = ()) -> None:
     """Decode, expecting a value that can be encoded again or one of three errors."""
     try:
         value = decode(Encoded(head, buffers))
-    except (Corrupt, LimitExceeded, UnsupportedType):
+    except Corrupt, LimitExceeded, UnsupportedType:
         return
     assert essence(decode(encode(value))) == essence(value)
 

@@ -75,7 +75,7 @@ def test_messages_and_formats_differ_from_a_release_only_with_the_level(release:
 def test_an_incompatible_schema_is_noticed(current: set[str], problems: list[str]) -> None:
     found = list(schema.incompatibilities({"level 1", "stored Put.00 key", "call Get.00 key"}, current))
     assert len(found) == len(problems)
-    assert all(map(str.startswith, found, problems))
+    assert all(map(str.startswith, found, problems, strict=False))
 
 
 def test_formats_have_not_changed(tmp_path: Path) -> None:

@@ -346,29 +346,6 @@ sys.exit(os.wait()[1] != 0)
     subprocess.run([sys.executable, "-c", text], check=True, timeout=120)
 
 
-def test_an_exception_at_any_line_does_not_end_the_main_thread():
-    """Before Python 3.13, one within `Thread.is_alive` does."""
-    text = """
-import sys, threading
-from laila.system.runtime.interrupts import follows_ctrl_c
-for line in range(40):
-    def trace(frame, event, _):
-        global line
-        line -= event == "line"
-        if line == -1:
-            raise KeyboardInterrupt
-        return trace
-    try:
-        sys.settrace(trace)
-        follows_ctrl_c()
-    except KeyboardInterrupt:
-        pass
-    sys.settrace(None)
-    assert threading.main_thread().is_alive()
-"""
-    subprocess.run([sys.executable, "-c", text], check=True, timeout=120)
-
-
 def test_a_fork_without_hooks_is_noticed_at_the_first_call():
     """uWSGI forks in C."""
     text = """

@@ -2,7 +2,6 @@
 
 import os
 import re
-import shutil
 import signal
 import socket
 import subprocess
@@ -10,6 +9,7 @@ import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from http.client import HTTPConnection
+from pathlib import Path
 
 import pytest
 
@@ -23,8 +23,8 @@ PROGRAMS = {block.section: block.text for block in pages.blocks("docs/library/wo
 USED_BEFORE_THE_FORK = "\ncluster.exists('settings').wait()\n"
 GUNICORN = f"{sys.executable} -m gunicorn --workers=2 --timeout=120 --preload --bind=fd://{{}}"
 UWSGI = (
-    "uwsgi --plugin python3 --http-socket fd://{} --master --processes 2 --threads 2 --die-on-term "
-    f"--module web:app --virtualenv {sys.prefix}"
+    f"{Path(sys.executable).with_name('uwsgi')} --http-socket fd://{{}} --master --processes 2 --threads 2 "
+    "--die-on-term --module web:app"
 )
 SERVERS = {
     "gunicorn-threads": (f"{GUNICORN} --threads=4 web:app", "gunicorn", USED_BEFORE_THE_FORK),
@@ -42,11 +42,6 @@ def group(tmp_path_factory):
         yield nodes, start(configure(nodes))
 
 
-def require_uwsgi():
-    if not (shutil.which("uwsgi") and sys.base_prefix == "/usr"):
-        pytest.skip("Debian's uWSGI needs Debian's Python")
-
-
 def environment(group, application):
     nodes, cluster = group
     address = address_of(cluster, f"alpha/{application}")
@@ -56,8 +51,6 @@ def environment(group, application):
 @pytest.mark.parametrize("server", SERVERS)
 def test_every_visit_is_counted_once(group, server, tmp_path):
     command, section, addition = SERVERS[server]
-    if server.startswith("uwsgi"):
-        require_uwsgi()
     _, cluster = group
     (tmp_path / "web.py").write_text(PROGRAMS[section] + addition)
 
@@ -99,7 +92,6 @@ def test_every_visit_is_counted_once(group, server, tmp_path):
 
 def test_no_thread_of_a_connection_is_at_work_when_uwsgi_forks(group, tmp_path):
     """uWSGI forks without holding the GIL, so a worker hangs if a thread of the master holds it at that moment."""
-    require_uwsgi()
     (tmp_path / "web.py").write_text("""
 import sys, threading, uwsgi, laila
 cluster = laila.connect()

@@ -8,7 +8,6 @@ import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import TypeVar
 
 import pytest
 
@@ -20,7 +19,6 @@ from laila.pools import Pool
 from tests.coordination.storages import POSTGRES, REDIS, S3, SEAWEEDFS, opened_storage
 from tests.peering.support import SECRET
 
-T = TypeVar("T")
 WHOLE_TABLES = ["memory", "files", "sqlite", "replicas", "nodes", REDIS, POSTGRES, S3, SEAWEEDFS]
 
 
@@ -95,7 +93,7 @@ def test_no_concurrent_update_is_lost(table: Table) -> None:
     assert began - 60 < table.time() <= time.time()
 
 
-def test_a_wait_ends_when_the_row_has_another_version(
+def test_a_wait_ends_when_the_row_has_another_version[T](
     storage: Pool | str, table: Table, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(

@@ -70,7 +70,7 @@ class NotesSystem:
     def works(self, node: str) -> bool:
         try:
             return self.call(node, "/nothing") == b"null"
-        except (OSError, LabError):
+        except OSError, LabError:
             return False
 
     def wait_until_it_works(self) -> None:

@@ -86,7 +86,7 @@ class KubeServer(Server):
             context = ssl.create_default_context(cafile=self.certificate) if self.certificate else None
             with urllib.request.urlopen(request, timeout=60, context=context) as answer:  # noqa: S310  # as above
                 return bool(answer.status == 200)
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return False
 
     def leases(self) -> list[dict[str, Any]]:

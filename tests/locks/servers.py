@@ -236,7 +236,7 @@ class EtcdServer(Server):
         try:
             with self.ask(f"{self.root}/health", 2) as answer:
                 return bool(json.load(answer)["health"] == "true")
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return False
 
     def post(self, path: str, body: dict[str, Any], token: str = "") -> dict[str, Any]:

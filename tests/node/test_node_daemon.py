@@ -523,7 +523,7 @@ def test_idle_node_is_small(nodes: Nodes) -> None:
         assert node.get(path).status == 200
     assert node.process is not None
     status = Path(f"/proc/{node.process.pid}/status").read_text()
-    assert int(status.partition("RssAnon:")[2].split()[0]) <= (32 if sys.version_info < (3, 12) else 35) << 10
+    assert int(status.partition("RssAnon:")[2].split()[0]) <= 35 << 10
 
 
 def test_text_log_is_for_people(nodes: Nodes) -> None:

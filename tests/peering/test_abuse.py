@@ -80,7 +80,7 @@ def ended(sock: ssl.SSLSocket) -> bytes:
     try:
         while more := sock.recv(65536):
             data += more
-    except (ConnectionError, ssl.SSLError):
+    except ConnectionError, ssl.SSLError:
         pass
     return data
 
@@ -353,7 +353,7 @@ def test_the_session_survives_a_fuzzer() -> None:
                 sock.settimeout(0.05)
                 try:
                     sock.recv(65536)
-                except (TimeoutError, ConnectionError, ssl.SSLError):
+                except TimeoutError, ConnectionError, ssl.SSLError:
                     continue
 
 

@@ -20,11 +20,9 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from dataclasses import dataclass, field
 from queue import Empty, SimpleQueue
-from typing import Any, TypeVar
+from typing import Any
 
 from laila.system.runtime.clock import Clock
-
-T = TypeVar("T")
 
 TIMEOUT = 60.0
 """Real seconds after which a test fails if the threads do not come to rest."""
@@ -103,7 +101,7 @@ class ManualClock(Clock):
         with self._changed:
             self._move_to(self.seconds + seconds)
 
-    def run(self, call: Callable[[], T], limit: float = 3600.0) -> T:
+    def run[T](self, call: Callable[[], T], limit: float = 3600.0) -> T:
         """Return the result of a call that waits for this clock, which advances for at most `limit` seconds."""
         end = self.seconds + limit
         outcome = self.submit(call)
@@ -115,7 +113,7 @@ class ManualClock(Clock):
                 self._settle()
         return outcome.result()
 
-    def submit(self, call: Callable[[], T]) -> Future[T]:
+    def submit[T](self, call: Callable[[], T]) -> Future[T]:
         """Begin a call in a thread of its own, and return when it waits for this clock or has ended."""
         outcome = Future[T]()
 
@@ -225,7 +223,7 @@ class _Condition(threading.Condition):
             self.acquire()
             self._queue.remove(waiter)
 
-    def wait_for(self, predicate: Callable[[], T], timeout: float | None = None) -> T:
+    def wait_for[T](self, predicate: Callable[[], T], timeout: float | None = None) -> T:
         if timeout is None:
             return super().wait_for(predicate)
         end = self._clock.now() + timeout

@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Collection
-from typing import Any, TypeVar
+from typing import Any
 
-T = TypeVar("T")
 THOROUGH = bool(os.environ.get("LAILA_TEST_THOROUGH"))
 
 
-def amount(usual: T, thorough: T) -> T:
+def amount[T](usual: T, thorough: T) -> T:
     return thorough if THOROUGH else usual
 
 

@@ -5,12 +5,9 @@ from __future__ import annotations
 import functools
 import sys
 from collections.abc import Callable
-from typing import TypeVar
-
-T = TypeVar("T")
 
 
-def for_the_session(create: Callable[[], T]) -> Callable[[], T]:
+def for_the_session[T](create: Callable[[], T]) -> Callable[[], T]:
     """Decorate a function that is called once, and whose result all modules share."""
 
     @functools.cache

@@ -4,12 +4,9 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
-from typing import TypeVar
-
-T = TypeVar("T")
 
 
-def wait_until(condition: Callable[[], T], what: str = "", timeout: float = 60.0) -> T:
+def wait_until[T](condition: Callable[[], T], what: str = "", timeout: float = 60.0) -> T:
     """Poll `condition` and return its first true result. Fail the test after `timeout` seconds, naming `what`."""
     deadline = time.monotonic() + timeout
     pause = 0.005

@@ -92,7 +92,7 @@ def test_the_end_of_stderr_is_kept_even_after_close(opened: Open) -> None:
 def _lives(pid: int) -> bool:
     try:
         return Path(f"/proc/{pid}/stat").read_text(encoding="ascii").rpartition(")")[2].split()[0] != "Z"
-    except (FileNotFoundError, ProcessLookupError):  # the second: reaped after the file was opened
+    except FileNotFoundError, ProcessLookupError:  # the second: reaped after the file was opened
         return False
 
 

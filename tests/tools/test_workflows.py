@@ -179,9 +179,9 @@ def test_images_are_for_two_processors_with_sbom_provenance_and_labels() -> None
 
 def test_every_supported_python_is_tested() -> None:
     matrix = WORKFLOWS["tests"]["jobs"]["tests"]["strategy"]["matrix"]["python"]
-    assert matrix == ["3.11", "3.12", "3.13", "3.14"]
+    assert matrix == ["3.15"]
     project = (ROOT / "pyproject.toml").read_text()
-    assert 'requires-python = ">=3.11"' in project
+    assert 'requires-python = ">=3.15"' in project
     assert re.findall(r"Python :: (3\.\d+)", project) == matrix
 
 

@@ -17,14 +17,13 @@ import threading
 import weakref
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from laila.agents.sigterm import forward_sigterm, stop_forwarding
 from laila.system.runtime.clock import SYSTEM
 from laila.system.runtime.forks import connected, unlocked_in_child
 from laila.trust.keyring import ReloadingKeyring
 
-T = TypeVar("T")
 log = logging.getLogger("laila.keeper")
 _PROGRAM = Path(__file__).with_name("program.py")
 _START_TIMEOUT = 60.0
@@ -68,7 +67,7 @@ class Keeper:
         except OSError:  # it was killed, and the next `start` replaces it
             self.stop()
 
-    def call_guarded(self, task_id: str, function: Callable[[], T]) -> T:
+    def call_guarded[T](self, task_id: str, function: Callable[[], T]) -> T:
         """Call a task's function. If SIGTERM arrives and it does not end, the keeper frees the task."""
         events = self._events
         if events is None or not forward_sigterm(events[0].fileno()):

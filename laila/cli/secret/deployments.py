@@ -76,7 +76,7 @@ def _failure(text: str, hide: Sequence[str]) -> Unreachable:
 def _remote_report(run: Callable[..., str], *arguments: str) -> SecretReport:
     try:
         report: SecretReport = json.loads(run(*arguments).splitlines()[-1])  # a wrapper may print too
-    except (ValueError, IndexError):
+    except ValueError, IndexError:
         raise ProtocolError("`laila secret status` printed no report there") from None
     return report
 

@@ -204,7 +204,7 @@ class SecretRotation:
         """Write the last of the stages. Returns False if that fails, and only nodes that are down read the copy."""
         try:
             _write(copy, stages[-1], expected=stages)
-        except (Unreachable, StorageError):
+        except Unreachable, StorageError:
             readers = {node for node in own if own[node] == copy}
             if not readers or readers - self._down.keys():
                 raise

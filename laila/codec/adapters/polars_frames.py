@@ -40,7 +40,7 @@ def _to_arrow(frame: Any) -> Any:
     try:
         # The oldest level has no string views. With them, a slice would carry all strings of the whole frame.
         table = frame.to_arrow(compat_level=pl.CompatLevel.oldest())
-    except (pa.ArrowException, pl.exceptions.PanicException):
+    except pa.ArrowException, pl.exceptions.PanicException:
         return None
     return table if all(map(_is_known, table.schema)) else None
 

@@ -9,7 +9,6 @@ short connection, or else by their size. A link whose TLS is not read has one po
 from __future__ import annotations
 
 import itertools
-import os
 import re
 import statistics
 from collections import Counter, defaultdict
@@ -24,6 +23,7 @@ from laila.lab.faults.schedule import FaultSpec
 from laila.lab.remote.calls import Call, Control, without_credentials, words_of
 from laila.lab.remote.protocols.base import as_pattern, is_named
 from laila.system.grouping import grouped
+from laila.system.texts import common_prefix
 
 _MAX_WORDS = 3
 _MIN_REPEATS = 3
@@ -254,7 +254,7 @@ def _unambiguous(pattern: str, group: Sequence[Call], calls: Sequence[Call]) -> 
     if not rivals:
         return (("match", pattern),)
     texts = [without_credentials(call.head) for call in group]
-    common = os.path.commonprefix(texts)  # noqa: RUF071  these are not paths
+    common = common_prefix(texts)
     first_word = pattern.partition("*")[0]
     if first_word in common:
         for length in range(common.index(first_word) + len(first_word), len(common) + 1):

@@ -292,5 +292,5 @@ def parse_event(line: bytes) -> Event | None:
             return None
         moment = datetime.fromisoformat(event["Time"]).timestamp()
         return {"kind": kind, "test": f"{event['Package']} {event['Test']}", "time": moment, "error": ""}
-    except (ValueError, LookupError, TypeError):
+    except ValueError, LookupError, TypeError:
         return None

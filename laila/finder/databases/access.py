@@ -135,7 +135,7 @@ class _Server:
             targets = self._targets()
             try:
                 return self._log_in(connect, targets)
-            except (LoginRefused, Standby, TooOld):
+            except LoginRefused, Standby, TooOld:
                 raise
             except LabError as error:
                 if time.monotonic() > deadline:
@@ -169,7 +169,7 @@ class _Server:
                     return connect(
                         Endpoint(path, self.product.port, login, self.tunnel.close, bool(target.port))
                     )
-                except (Standby, TooOld):
+                except Standby, TooOld:
                     raise
                 except LoginRefused:
                     refused = True

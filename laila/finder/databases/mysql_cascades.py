@@ -56,7 +56,9 @@ class _TableSnapshot:
             yield from list(self.rows.get(identity, ()))
 
     def _comparable(self, key: ForeignKey, fields: Sequence[str | None]) -> Hashable:
-        return tuple(map(_fold, fields, (self._collations.get(name, "") for name in key.columns)))
+        return tuple(
+            map(_fold, fields, (self._collations.get(name, "") for name in key.columns), strict=False)
+        )
 
 
 class Cascades:

@@ -126,8 +126,8 @@ class _Zones:
             return f"{short(value)} was written {times} times, so a read cannot be matched to its write"
         if None in written:
             return f"{describe(self.ops[written.index(None)])} wrote the empty value, which is also the initial value"
-        if not all(map(operator.le, self.starts, self.ends)):
-            wrong = [*map(operator.le, self.starts, self.ends)].index(False)
+        if not all(map(operator.le, self.starts, self.ends, strict=True)):
+            wrong = [*map(operator.le, self.starts, self.ends, strict=True)].index(False)
             return f"{describe(self.ops[wrong])} ended before it began, so its timestamps are unusable"
         return ""
 

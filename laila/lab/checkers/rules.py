@@ -45,7 +45,7 @@ def to_json(value: Any) -> Any:
 
     try:
         return json.loads(json.dumps(value, default=convert, allow_nan=False))
-    except (TypeError, ValueError, RecursionError):  # keys that are not strings, NaN, or a cycle
+    except TypeError, ValueError, RecursionError:  # keys that are not strings, NaN, or a cycle
         return repr(value)
 
 

@@ -41,7 +41,7 @@ def judge(ops: Sequence[Op], key: str) -> Judgement:
     reads = [op for op in ops if op.op == "read" and op.outcome == OK]
     numbers = [op.value for op in written]
     count = len(numbers) + len(reads)
-    if not all(map(_is_number, numbers)) or any(map(operator.ge, numbers, numbers[1:])):
+    if not all(map(_is_number, numbers)) or any(map(operator.ge, numbers, numbers[1:], strict=False)):
         reason = "the writer did not write increasing numbers, so their order is unknown"
         return conclude(CHECK, key, count, reason=reason)
     if reason := invalid_times([*written, *reads]):

@@ -12,7 +12,7 @@ import threading
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import dataclass, replace
-from typing import Any, ClassVar, TypeVar
+from typing import Any, ClassVar
 
 from laila.errors import BadConfig, LabError
 from laila.lab.drivers.capabilities import Capability, DataDirectory, Unsupported
@@ -22,7 +22,6 @@ from laila.lab.topology.passwords import Passwords
 from laila.system.host_port import format_address
 from laila.system.line_channel import LineChannel, Output
 
-C = TypeVar("C", bound=Capability)
 Capabilities = dict[type[Capability], Capability | str]
 """For each interface, its implementation, or the reason why a driver never has one."""
 
@@ -105,7 +104,7 @@ class Driver(abc.ABC):
         """Context managers that are entered around every start of a node, so that faults can be reapplied."""
         self._capabilities: Capabilities = {}
 
-    def require(self, capability: type[C]) -> C:
+    def require[C: Capability](self, capability: type[C]) -> C:
         """Return this driver's implementation of an optional interface, such as `Pausing` or `Clocks`.
 
         Raises:

@@ -9,18 +9,15 @@ import math
 import time
 from collections.abc import Callable, Hashable
 from dataclasses import dataclass
-from typing import Generic, TypeVar
 
 from laila.lab.remote.proc import start_time
-
-T = TypeVar("T")
 
 REMOTE_AGE = 0.5
 """The default number of seconds for which a fact stays valid if the node's process is not on this machine."""
 
 
 @dataclass(frozen=True, slots=True)
-class _Cached(Generic[T]):
+class _Cached[T]:
     value: T
     at: float
     pid: int
@@ -28,7 +25,7 @@ class _Cached(Generic[T]):
     """The start time of the process `pid`; empty if it had already exited."""
 
 
-class NodeCache(Generic[T]):
+class NodeCache[T]:
     """Values by node and key. Thread-safe.
 
     Args:

@@ -22,7 +22,7 @@ from collections import defaultdict
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import closing
 from dataclasses import dataclass, field
-from typing import Any, ClassVar, Generic, TypeVar
+from typing import Any, ClassVar
 
 from laila.errors import BadConfig, LabError
 from laila.lab.drivers.base import Driver, NodeState, unsupported_reason
@@ -31,9 +31,6 @@ from laila.lab.drivers.client_connection import AgentClient
 from laila.lab.drivers.interception import Interception
 from laila.lab.faults.schedule import ALL, MOST, TIMING, FaultSpec
 from laila.system.runtime.concurrency import in_parallel, wait_until
-
-T = TypeVar("T")
-V = TypeVar("V", int, float, str)
 
 
 class Miss(enum.StrEnum):
@@ -62,7 +59,7 @@ class Unrecovered(NotServed):
 
 
 @dataclass(slots=True)
-class Option(Generic[V]):
+class Option[V: (int, float, str)]:
     """An option of a fault, declared as a class attribute. Reading it on an instance returns its value.
 
     Example:
@@ -375,7 +372,7 @@ class Fault(abc.ABC):
 
     _write_journal: Callable[[dict[str, Any]], None] = staticmethod(lambda facts: None)
 
-    def wait_for(
+    def wait_for[T](
         self,
         probe: Callable[[], T | None],
         error: type[LabError],

@@ -58,7 +58,7 @@ class ClockReading:
                 return cls(wall, (first + last) / 2, (last - first) / 2, began + half_duration, half_duration)
             # `date` prints whole seconds.
             return cls(numbers[0] + 0.5, None, 0.5, began + half_duration, half_duration)
-        except (ValueError, IndexError):
+        except ValueError, IndexError:
             message = (output.stdout + output.stderr).decode("utf-8", "replace").strip()[-200:]
             raise LabError(
                 f"cannot read the clock of {name} with python3 or date: {message or 'no output'}"

@@ -12,7 +12,7 @@ import abc
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import cached_property, partial
-from typing import Any, ClassVar, TypeVar
+from typing import Any, ClassVar
 
 from laila.errors import BadConfig, LabError
 from laila.lab.drivers.base import ALIVE, Driver, NodeState, unsupported_reason
@@ -33,7 +33,6 @@ from laila.lab.remote.fault_agent.probes import PROBE_PORTS
 from laila.lab.topology import KubernetesSpec
 from laila.system.runtime.concurrency import in_parallel
 
-T = TypeVar("T")
 SILENCE_TIMEOUT = 0.8
 """Seconds without an answer that count as silence: an answer takes a millisecond."""
 CONNECT_TIMEOUT = 3.0
@@ -257,7 +256,7 @@ class NetworkFault(Fault):
         ]
         return {tuple(link) for entry in others for link in entry.facts.get("links", ())}
 
-    def _until_all(
+    def _until_all[T](
         self,
         routes: Sequence[Route],
         measure: Callable[[Route], T],

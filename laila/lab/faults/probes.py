@@ -119,7 +119,7 @@ def incarnation(driver: Driver, name: str) -> str:
         if pid := driver.local_pid(name):
             return str(process_info(pid) or "")
         return str(process_tree(driver, name)[0])
-    except (LabError, OSError):
+    except LabError, OSError:
         return ""
 
 

@@ -115,7 +115,7 @@ def parse(line: bytes) -> Iterator[Any]:
     while text := text.strip():
         try:
             value, end = _DECODER.raw_decode(text)
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             raise ValueError("it is not valid JSON") from None
         if isinstance(value, dict) and "antithesis_assert" in value:
             yield value["antithesis_assert"]

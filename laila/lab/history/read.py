@@ -111,7 +111,7 @@ def parsed(lines: Iterable[str | bytes]) -> Iterator[tuple[int, Any, str]]:
         try:
             texts = [line if isinstance(line, str) else line.decode("utf-8") for _, line in batch]
             records = json.loads(f"[{','.join(texts)}]")
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             records = []  # at least one of them is damaged, or empty
         if len(records) == len(batch):
             yield from ((number, record, "") for (number, _), record in zip(batch, records, strict=True))

@@ -24,7 +24,7 @@ from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from laila.lab.checkers.operations import FAIL, INVOKED, OK, UNKNOWN, Op
 from laila.lab.drivers.client_connection import OperationResult
@@ -34,11 +34,9 @@ from laila.lab.topology.passwords import Passwords
 from laila.system.closable import Closable
 from laila.system.runtime.threads import PollingLock
 
-T = TypeVar("T")
-
 
 @dataclass(slots=True)
-class Sample(Generic[T]):
+class Sample[T]:
     """An evenly spaced sample of at most `capacity` of the added items."""
 
     capacity: int

@@ -16,7 +16,7 @@ import time
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict
-from typing import Any, TypeVar
+from typing import Any
 
 from laila.lab.checkers.locks import ACQUIRE, holds_by_lock
 from laila.lab.checkers.operations import FAIL, OK, OUTCOMES, UNKNOWN, Op, describe_compound, short, shortened
@@ -30,7 +30,6 @@ from laila.lab.topology import TEST
 from laila.lab.workloads.protocol import is_method
 from laila.system.grouping import grouped
 
-T = TypeVar("T")
 MAX_KEYS = 24
 """The maximum number of keys listed for one check."""
 MAX_CAUSES = 12
@@ -481,7 +480,7 @@ def format_arguments(arguments: Any) -> str:
     return ", ".join(shown if len(shown) <= MAX_ARGUMENTS else [*shown[:MAX_ARGUMENTS], "…"])
 
 
-def _index(known: dict[T, int], item: T) -> int:
+def _index[T](known: dict[T, int], item: T) -> int:
     """Return an item's number. Items are numbered in the order in which they are first requested."""
     return known.setdefault(item, len(known))
 

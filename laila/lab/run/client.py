@@ -29,7 +29,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from laila.errors import LabError, LailaError
 from laila.lab.checkers.operations import FAIL, OK, UNKNOWN, Op
@@ -104,8 +104,7 @@ def unknown(reason: str = "no answer", *, node: object = "") -> ClientResult:
     return ClientResult(UNKNOWN, error=reason, node=str(node or ""))
 
 
-T = TypeVar("T")
-Requests = Generator[tuple[Invocation, float], ClientResult, T]
+type Requests[T] = Generator[tuple[Invocation, float], ClientResult, T]
 """Yields operations with their timeouts, is sent their outcomes, and returns a result."""
 _CALLERS = ("laila.lab.", "concurrent.futures.")
 """The modules through which the lab calls a user's code."""
@@ -162,7 +161,7 @@ class Client(abc.ABC):
     def invoke(self, invocation: Invocation, timeout: float) -> ClientResult:
         """Run an operation. Never raises for errors of the system, and always returns within `timeout` and a margin."""
 
-    def serve(self, requests: Requests[T]) -> T:
+    def serve[T](self, requests: Requests[T]) -> T:
         """Run one operation after another, as `invoke` does, and return the result of the requests."""
         return _answer_all(requests, self.invoke)
 
@@ -237,7 +236,7 @@ class ObjectClient(Client):
 
         return self.serve(one())
 
-    def serve(self, requests: Requests[T]) -> T:
+    def serve[T](self, requests: Requests[T]) -> T:
         """Run one operation after another. If one hangs, the calling thread takes over and tells the requests."""
         done: Future[T] = Future()
         self._jobs.put((requests, done))
@@ -308,7 +307,7 @@ class ObjectClient(Client):
         return _succeeded(invocation, protocol.result_from_value, returned.value, node)
 
 
-def _answer_all(
+def _answer_all[T](
     requests: Requests[T], invoke: Callable[[Invocation, float], ClientResult], reply: Any = None
 ) -> T:
     """Answer requests until they end, and return their result. `reply` answers a pending request, if there is one."""

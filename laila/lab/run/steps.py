@@ -9,7 +9,7 @@ from __future__ import annotations
 import random
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, NoReturn, TypeVar, cast
+from typing import Any, NoReturn, cast
 
 from laila.lab.checkers.verdict import Judgement
 from laila.lab.drivers.base import Driver, NodeState
@@ -19,9 +19,6 @@ from laila.lab.run.progress import ProgressDisplay
 from laila.lab.run.session import SystemSession, Thresholds
 from laila.lab.topology import Topology
 from laila.system.runtime.concurrency import in_parallel
-
-T = TypeVar("T")
-S = TypeVar("S", bound=SystemSession)
 
 
 class CheckFailed(Exception):
@@ -70,7 +67,9 @@ class Step:
     needs_network: bool = False
 
 
-def session_step(key: str, title: str, run: Callable[[S], str], explanation: str, **flags: bool) -> Step:
+def session_step[S: SystemSession](
+    key: str, title: str, run: Callable[[S], str], explanation: str, **flags: bool
+) -> Step:
     """Return a step that is a function of its system's session."""
     return Step(key, title, lambda context: run(cast("S", context.session)), explanation=explanation, **flags)
 
@@ -146,7 +145,7 @@ class StepContext:
     def is_running(self, name: str) -> bool:
         return self.driver.state(name) is NodeState.RUNNING
 
-    def each(self, work: Callable[[str], T], names: Sequence[str] = ()) -> dict[str, T]:
+    def each[T](self, work: Callable[[str], T], names: Sequence[str] = ()) -> dict[str, T]:
         """Run `work` for these nodes (default: all) in parallel. Raises the first error once all have finished."""
         names = names or self.names
         return in_parallel(work, names, max_threads=len(names), wait_on_interrupt=False)

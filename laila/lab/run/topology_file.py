@@ -7,7 +7,7 @@ import os
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from laila.errors import BadConfig, BadValue
 from laila.lab.drivers.compose import discovery
@@ -28,7 +28,6 @@ from laila.system.tables import build, parse_toml
 if TYPE_CHECKING:
     from laila.lab.drivers.kubernetes.manifests import Narrowing
 
-T = TypeVar("T")
 Table = Mapping[str, Any]
 MAX_FILE_BYTES = 1 << 20
 
@@ -118,7 +117,7 @@ def from_dict(table: Table, *, source: str = "topology", others: bool = False) -
     return build_part(Topology, fields, source, others=others)
 
 
-def build_part(kind: type[T], table: object, source: str, *, others: bool = False) -> T:
+def build_part[T](kind: type[T], table: object, source: str, *, others: bool = False) -> T:
     """Build a dataclass from a table of a topology file. Raises BadConfig."""
     try:
         return build(kind, table, source, others=others)

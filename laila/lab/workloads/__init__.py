@@ -103,7 +103,7 @@ def _convert(name: str, option: str, value: Any, default: Any) -> Any:
     elif isinstance(value, str) or (wanted is float and type(value) is int):
         try:
             value = wanted(value)
-        except (ValueError, OverflowError):
+        except ValueError, OverflowError:
             raise wrong from None
     if type(value) is not wanted or (wanted is float and not math.isfinite(value)):
         raise wrong

@@ -64,7 +64,7 @@ class ClientId:
     """Whether the client only checks the system. Its operations then do not count as progress."""
 
 
-Script = Generator[Invocation, Op, None]
+Script = Generator[Invocation, Op]
 """A generator that yields requests and is sent their outcomes. It may run forever."""
 
 

@@ -153,7 +153,7 @@ def result_from_value(op: str, value: Any, requested: Any = None) -> Any:
     try:
         immutable = value is None or type(value) is str
         copy = value if immutable else json.loads(json.dumps(list(value) if is_collection else value))
-    except (TypeError, ValueError, RecursionError):
+    except TypeError, ValueError, RecursionError:
         raise ValueError(f"{_format(value)} is not a JSON value") from None
     return result(op, {_RESULTS[op][0] if op in _RESULTS else "value": copy}, requested)
 

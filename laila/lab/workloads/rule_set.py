@@ -57,7 +57,7 @@ def reference_to(model: type[Model]) -> str:
     """Return `FILE.py:CLASS`, relative to the working directory so that it is valid in another checkout."""
     try:
         file = os.path.relpath(inspect.getfile(model))
-    except (OSError, TypeError):  # it was defined interactively
+    except OSError, TypeError:  # it was defined interactively
         file = model.__module__
     return f"{file}:{model.__qualname__}"
 
@@ -73,7 +73,7 @@ def _load_model(reference: str) -> type[Model]:
         path = Path(file).resolve().relative_to(Path.cwd().resolve())
         in_project = not any((parent / "history.jsonl").exists() for parent in path.parents)
         statements = ast.parse(path.read_bytes()).body if in_project and path.is_file() else []
-    except (OSError, ValueError, SyntaxError):
+    except OSError, ValueError, SyntaxError:
         statements = []
     classes = [
         statement

@@ -114,7 +114,7 @@ def send_signal(pid: int, number: int) -> bool:
     """Signal a process, or a group if `pid` is negative. Return False if it has ended, or is another user's."""
     try:
         os.kill(pid, number)
-    except (ProcessLookupError, PermissionError):
+    except ProcessLookupError, PermissionError:
         return False
     return True
 

@@ -304,7 +304,7 @@ def _read_outcome(channel: socket.socket) -> Outcome | None:
     """Return the report of a guard that has exited, or None if it died without one."""
     try:
         line = channel.recv(4096, socket.MSG_DONTWAIT)
-    except (BlockingIOError, ConnectionError):
+    except BlockingIOError, ConnectionError:
         return None
     return Outcome(**json.loads(line)) if line else None
 

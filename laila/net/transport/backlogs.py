@@ -7,9 +7,8 @@ links with the largest backlogs are closed.
 
 from __future__ import annotations
 
+import threading
 from typing import Protocol
-
-from laila.system.runtime.mutex import new_mutex
 
 
 class Sender(Protocol):
@@ -25,7 +24,7 @@ class Backlogs:
 
     def __init__(self, limit: int) -> None:
         self._limit = limit
-        self._lock = new_mutex()
+        self._lock = threading.Lock()
         self._sizes: dict[Sender, int] = {}
         self._total = 0
 

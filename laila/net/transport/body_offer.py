@@ -239,7 +239,7 @@ def _offered_call(body: wire.IncomingBody) -> Call | None:
     """Return the call that a request's body belongs to, as far as its offer tells."""
     try:
         return unpack_preview(body.envelope)
-    except (ProtocolError, InvalidRequest):  # that is raised again when the whole request is handled
+    except ProtocolError, InvalidRequest:  # that is raised again when the whole request is handled
         return None
 
 

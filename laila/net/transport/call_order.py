@@ -6,6 +6,7 @@ was sent, and until the answer of every earlier one with a large body has arrive
 
 from __future__ import annotations
 
+import threading
 from collections import deque
 from collections.abc import Callable, Hashable, Sequence
 from dataclasses import dataclass
@@ -14,7 +15,6 @@ from typing import Protocol
 from laila.codec import Buffer
 from laila.errors import LailaError
 from laila.system.runtime.key_order import KeyOrder, Ordered
-from laila.system.runtime.mutex import new_mutex
 
 
 class PendingCall(Protocol):
@@ -33,7 +33,7 @@ class CallOrder:
     """The last call of each key that later calls on it must wait for."""
 
     def __init__(self) -> None:
-        self._lock = new_mutex()
+        self._lock = threading.Lock()
         self.waiting = 0
         """Number of calls that are not sent yet."""
         self._order: KeyOrder[OrderedCall] = KeyOrder()
@@ -95,7 +95,7 @@ class CallOrder:
 
     def abandon(self) -> None:
         """Reset the lock in a forked child, since another thread of the parent may have held it."""
-        self._lock = new_mutex()
+        self._lock = threading.Lock()
 
 
 @dataclass(slots=True, eq=False)

@@ -46,7 +46,6 @@ from laila.net.wire.frames import MAX_CHUNK, Event
 from laila.net.wire.messages import Hello
 from laila.net.wire.session import Session
 from laila.system.memory.buffers import counting, uncounted
-from laila.system.runtime.mutex import new_mutex
 
 RECEIVE = 64 * 1024
 """Bytes of one read. During a body it takes up to `MAX_CHUNK`."""
@@ -122,7 +121,7 @@ class Channel(ABC):
         spin: float,
     ) -> None:
         self.low_priority = True
-        self.lock = new_mutex()
+        self.lock = threading.Lock()
         self.session = Session(hello)
         self.closed = False
         self._ended = False
@@ -329,7 +328,7 @@ class Channel(ABC):
             mask |= WRITE
         try:  # noqa: SIM105  # as above
             self._reactor.modify(self._fd, mask or END)
-        except (OSError, ValueError):  # the socket was closed in the meantime
+        except OSError, ValueError:  # the socket was closed in the meantime
             pass
 
     def call_soon(self, call: Callable[[], object]) -> None:
@@ -547,7 +546,7 @@ class Channel(ABC):
     def abandon(self) -> None:
         """Release the link in a forked child. The connection stays with the parent."""
         self.closed = True
-        self.lock = new_mutex()  # another thread of the parent may have held the old one
+        self.lock = threading.Lock()  # another thread of the parent may have held the old one
         self._sock.close()
 
     def _close_socket(self) -> None:

@@ -7,12 +7,12 @@ requests wait until it has its place in its pool's order.
 
 from __future__ import annotations
 
+import threading
 from collections import deque
 from collections.abc import Callable
 
 from laila.errors import Busy
 from laila.net.wire import frames as wire
-from laila.system.runtime.mutex import new_mutex
 
 
 class DispatchOrder:
@@ -25,7 +25,7 @@ class DispatchOrder:
         self._dispatching: set[int] = set()
         self._replaying = False
         self._limit = limit
-        self._lock = new_mutex()
+        self._lock = threading.Lock()
 
     def begin(self, request_id: int) -> wire.Request | None:
         """Take a request to dispatch it, or return None if it was cancelled. Call `end` in either case."""

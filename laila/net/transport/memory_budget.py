@@ -11,11 +11,10 @@ which is therefore granted once the earlier ones are released.
 from __future__ import annotations
 
 import itertools
+import threading
 from collections import deque
 from collections.abc import Callable, Hashable
 from dataclasses import dataclass
-
-from laila.system.runtime.mutex import new_mutex
 
 _Share = Hashable
 _ALL = "all"
@@ -48,7 +47,7 @@ class MemoryBudget:
     def __init__(self, size: int) -> None:
         self.size = size
         self._largest = size - size // 4
-        self._lock = new_mutex()
+        self._lock = threading.Lock()
         self._numbers = itertools.count()
         self._granted: set[MemoryClaim] = set()
         self._used: dict[_Share, int] = {}

@@ -11,6 +11,7 @@ import os
 import select
 import selectors
 import socket
+import threading
 import time
 import weakref
 from collections.abc import Callable
@@ -19,7 +20,6 @@ from functools import partial
 from laila.errors import BadConfig
 from laila.system.runtime import forks
 from laila.system.runtime.green_threads import require_poll
-from laila.system.runtime.mutex import new_mutex
 
 FORCE = "LAILA_PORTABLE_LINKS"
 
@@ -116,7 +116,7 @@ class SelectorPoller:
         self._waker.setblocking(False)
         self.wake_descriptor = self._woken.fileno()
         self._wake_target: _OpenDescriptor | None = _OpenDescriptor(self._waker.fileno(), self._waker.close)
-        self._lock = new_mutex()
+        self._lock = threading.Lock()
         self._wanted: dict[int, int] = {}
         """The events of `selectors` to watch, by descriptor."""
         self._applied: dict[int, int] = {}
@@ -207,7 +207,7 @@ class SelectorPoller:
         """
         forks.connected.discard(self)
         forks.inherited.append(self._selector)
-        self._lock = new_mutex()  # another thread of the parent may have held the old one
+        self._lock = threading.Lock()  # another thread of the parent may have held the old one
         self._wake_target = None
         self._woken.close()
         self._waker.close()

@@ -269,7 +269,7 @@ def is_literal(host: str) -> bool:
     """Whether resolving this host needs no name server."""
     try:
         socket.getaddrinfo(_encoded(host), 0, flags=socket.AI_NUMERICHOST)
-    except (socket.gaierror, UnicodeError):
+    except socket.gaierror, UnicodeError:
         return host == "localhost"
     return True
 

@@ -409,7 +409,7 @@ def unpack_error(envelope: bytes) -> LailaError:
         if isinstance(error, InvalidRequest) and error.level not in (0, LEVEL):
             return _upgrade_required(error)
         return error
-    except (ProtocolError, TypeError, ValueError, AttributeError):
+    except ProtocolError, TypeError, ValueError, AttributeError:
         return RemoteError("the other node failed and its error cannot be read", kind="unreadable")
 
 

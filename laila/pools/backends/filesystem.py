@@ -32,7 +32,7 @@ import zlib
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, BinaryIO, ClassVar, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, BinaryIO, ClassVar, NamedTuple
 
 from laila.codec import Buffer, Encoded
 from laila.errors import LailaError, StorageError
@@ -96,7 +96,6 @@ from laila.system.runtime.subscriptions import FEED_TURN, Feed, Notifications
 if TYPE_CHECKING:
     from laila.system.memory.spool import Placement
 
-T = TypeVar("T")
 _Reader = Callable[[Path], tuple[Buffer | Extent, int]]
 
 _SWAP = ".swap"
@@ -268,7 +267,7 @@ class FilesystemBackend(Backend, Searchable, Shared, GroupCommitting):
 
         return placement.in_file(size, open_file)
 
-    def _current(self, path: Path, read: Callable[[Path], T]) -> T:
+    def _current[T](self, path: Path, read: Callable[[Path], T]) -> T:
         """Call `read` on the file that is at `path` now, whatever this machine has cached. Raises OSError."""
         if self._is_local:
             return read(path)
@@ -333,7 +332,7 @@ class FilesystemBackend(Backend, Searchable, Shared, GroupCommitting):
     def _beginnings(self, keys: list[bytes], size: int) -> list[bytes | None]:
         return [self._read_if_stored(self._file(key), lambda path: _first_bytes(path, size)) for key in keys]
 
-    def _read_if_stored(self, path: Path, read: Callable[[Path], T]) -> T | None:
+    def _read_if_stored[T](self, path: Path, read: Callable[[Path], T]) -> T | None:
         with reported(f"read {path}"):
             try:
                 return self._current(path, read)

@@ -10,6 +10,7 @@ read-only view of itself, so that a reader cannot change what other readers get.
 from __future__ import annotations
 
 import math
+import threading
 from collections.abc import Mapping, Sequence
 from typing import ClassVar
 
@@ -21,7 +22,6 @@ from laila.pools.base import Pool, PoolCapabilities
 from laila.pools.ids import random_id
 from laila.system.memory.buffers import readonly, same
 from laila.system.runtime.forks import unlocked_in_child
-from laila.system.runtime.mutex import new_mutex
 
 _SHORT_KEY = 256  # characters; an ASCII key up to this length cannot exceed MAX_KEY_BYTES
 _RECORD_OVERHEAD = 400
@@ -94,7 +94,7 @@ class MemoryBackend(Backend, Searchable, Versioned):
         self._unindexed: dict[str, None] = {}
         """The keys that are not indexed yet. Not a set, because indexing is faster in the order of the writes."""
         self._nbytes = 0
-        self._writing = unlocked_in_child(new_mutex())
+        self._writing = unlocked_in_child(threading.Lock())
 
     def read(self, keys: Sequence[str]) -> list[Encoded | None]:
         records = list(map(self._records.get, keys))

@@ -28,7 +28,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import closing, suppress
 from functools import partial
 from itertools import chain
-from typing import Any, ClassVar, NamedTuple, TypeVar
+from typing import Any, ClassVar, NamedTuple
 
 from laila.codec import Encoded
 from laila.errors import Corrupt
@@ -89,8 +89,6 @@ _REASONS = {
 _NO_TABLE = "42P01"
 _CLASSES = {"28": "EACCES", "08": "ENOTCONN", "57": "ECONNRESET", "58": "EIO", "XX": "EIO"}
 _CONNECTION_ERRNOS = ("ECONNREFUSED", "ECONNRESET", "EHOSTUNREACH", "ENETUNREACH", "ETIMEDOUT", "EPIPE")
-
-Result = TypeVar("Result")
 
 
 class PostgresPool(Pool):
@@ -527,7 +525,7 @@ class PostgresBackend(ServerBackend, BatchRemoving, Searchable, Tagged, TagListi
 
         return self._change(doing, run, [row[0] for row in rows])
 
-    def _change(
+    def _change[Result](
         self, doing: str, operation: Callable[[PostgresSession], Result], ids: Sequence[bytes] = ()
     ) -> Result:
         """Run `operation` on these entries in a transaction: committed when this returns, rolled back when it raises.
@@ -592,7 +590,7 @@ class PostgresBackend(ServerBackend, BatchRemoving, Searchable, Tagged, TagListi
             if is_locked:
                 self._preparing.release()
 
-    def _use(self, doing: str, operation: Callable[[PostgresSession], Result]) -> Result:
+    def _use[Result](self, doing: str, operation: Callable[[PostgresSession], Result]) -> Result:
         """Run `operation` with a connection of its own, and return its result. Raises StorageError."""
         self._require_own_store()
         try:

@@ -36,7 +36,7 @@ from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from http import HTTPStatus
 from itertools import islice
-from typing import Any, ClassVar, TypeVar
+from typing import Any, ClassVar
 from urllib.parse import quote, unquote, urlencode, urlsplit
 
 from laila.codec import Encoded
@@ -80,6 +80,7 @@ from laila.system.runtime import forks
 from laila.system.runtime.activity import report_progress
 from laila.system.runtime.clock import SYSTEM
 from laila.system.runtime.concurrency import in_parallel
+from laila.system.texts import common_prefix
 
 PART = 64 << 20
 """Bytes of a part; objects up to this size are uploaded in one request."""
@@ -124,9 +125,6 @@ _REASONS = {
     "XMinioStorageFull": "ENOSPC", "EntityTooLarge": "EFBIG", "InternalError": "EIO", "500": "EIO",
     **dict.fromkeys(TEMPORARY_REFUSALS, "EBUSY"),
 }  # fmt: skip
-
-_Item = TypeVar("_Item")
-_Result = TypeVar("_Result")
 
 
 @dataclass(frozen=True, slots=True)
@@ -453,7 +451,7 @@ class S3Backend(ServerBackend, BatchRemoving, DatedListing, Searchable, Tagged, 
             with self._translate_errors("list"):
                 page = self._client().list_objects_v2(
                     Bucket=self.bucket,
-                    Prefix=os.path.commonprefix([wanted[0], wanted[-1]]),  # noqa: RUF071  # they are not paths
+                    Prefix=common_prefix([wanted[0], wanted[-1]]),
                     StartAfter=wanted[0][:-1],
                     MaxKeys=min(_PAGE, _NAMES_PER_REQUEST * len(wanted)),
                 )
@@ -503,7 +501,7 @@ class S3Backend(ServerBackend, BatchRemoving, DatedListing, Searchable, Tagged, 
                         while at < len(whole) and (count := body.readinto(whole[at : at + (1 << 20)])):
                             at += count
                             report_progress(SYSTEM.now())
-                    except (BotoCoreError, HTTPClientError, OSError):
+                    except BotoCoreError, HTTPClientError, OSError:
                         if not again:
                             raise
                 if at == len(whole):
@@ -569,9 +567,9 @@ class S3Backend(ServerBackend, BatchRemoving, DatedListing, Searchable, Tagged, 
             self._written_at = self.clock.now()
         return stored
 
-    def _change(
-        self, doing: str, request: Callable[[], _Result], condition: dict[str, str]
-    ) -> _Result | None:
+    def _change[Result](
+        self, doing: str, request: Callable[[], Result], condition: dict[str, str]
+    ) -> Result | None:
         """Make a request that takes effect at most once. Return its result, or None if its condition failed."""
         tries = 1
         while True:
@@ -778,7 +776,7 @@ class S3Backend(ServerBackend, BatchRemoving, DatedListing, Searchable, Tagged, 
             raise self._error("read the time for", problem, "EPROTO", advice)
         return mktime_tz(date)
 
-    def _each(self, operation: Callable[[_Item], _Result], items: Sequence[_Item]) -> list[_Result]:
+    def _each[Result, Item](self, operation: Callable[[Item], Result], items: Sequence[Item]) -> list[Result]:
         """Run `operation` on the items in parallel. The first error is raised once running calls have finished."""
         if len(items) < 2:
             return [operation(item) for item in items]
@@ -792,11 +790,13 @@ class S3Backend(ServerBackend, BatchRemoving, DatedListing, Searchable, Tagged, 
         )
         return list(results.values())
 
-    def _change_each(self, change: Callable[[_Item], _Result], items: Sequence[_Item]) -> list[_Result]:
+    def _change_each[Result, Item](
+        self, change: Callable[[Item], Result], items: Sequence[Item]
+    ) -> list[Result]:
         """Make changes in parallel. The error says that the call may have run, unless every change was refused."""
         unrefused: set[int] = set()
 
-        def run(index: int) -> _Result:
+        def run(index: int) -> Result:
             unrefused.add(index)
             try:
                 return change(items[index])

@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import closing
 from functools import partial
 from pathlib import Path
-from typing import Any, ClassVar, TypeVar
+from typing import Any, ClassVar
 
 from laila.codec import Encoded
 from laila.errors import Corrupt, StorageError
@@ -61,8 +61,6 @@ _PEEK = (
 )
 _FINGERPRINT = "SELECT checksum, lengths FROM records WHERE key = ?"
 _EXISTS = "SELECT 1 FROM records WHERE key = ?"
-
-_Result = TypeVar("_Result")
 
 
 class SqlitePool(Pool):
@@ -343,7 +341,7 @@ def _delete(connection: sqlite3.Connection, keys: list[bytes]) -> int:
     return connection.executemany("DELETE FROM records WHERE key = ?", batch).rowcount
 
 
-def _in_snapshot(connection: sqlite3.Connection, operation: Callable[[], _Result]) -> _Result:
+def _in_snapshot[Result](connection: sqlite3.Connection, operation: Callable[[], Result]) -> Result:
     """Run several statements on one snapshot."""
     connection.execute("BEGIN")
     result = operation()

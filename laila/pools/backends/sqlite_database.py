@@ -32,7 +32,6 @@ import stat
 import threading
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import TypeVar
 
 from laila.errors import BadValue, Corrupt, LailaError, LimitExceeded, StorageError, UnsafeVolume
 from laila.pools.backend import REFUSALS, before_change
@@ -84,8 +83,6 @@ _SCHEMA = (
     f"PRAGMA application_id = {_APPLICATION}",
     f"PRAGMA user_version = {_VERSION}",
 )
-
-Result = TypeVar("Result")
 
 
 class Mode(enum.Enum):
@@ -166,7 +163,7 @@ class Database:
             self._reserve.refill(self._margin())
         forks.connected.add(self)
 
-    def read(self, operation: Callable[[sqlite3.Connection], Result]) -> Result:
+    def read[Result](self, operation: Callable[[sqlite3.Connection], Result]) -> Result:
         """Return the result of `operation`. Its statements see one snapshot only if it runs BEGIN and COMMIT."""
         for _ in range(MAX_REREADS):
             try:
@@ -180,7 +177,7 @@ class Database:
             self._reopen()
         raise StorageError(f"cannot read {self.path}: it keeps changing", reason="EBUSY")
 
-    def write(
+    def write[Result](
         self, operation: Callable[[sqlite3.Connection], Result], *, frees_space: bool = False
     ) -> Result:
         """Run `operation` in a transaction that is on disk when this returns. On a full disk it is tried twice."""
@@ -206,7 +203,7 @@ class Database:
         finally:
             writing.release()
 
-    def _transact_with_space(
+    def _transact_with_space[Result](
         self, operation: Callable[[sqlite3.Connection], Result], frees_space: bool
     ) -> Result:
         was_full = False
@@ -222,7 +219,9 @@ class Database:
                 self._free_up_space(frees_space)
                 self._reserve.refill(self._margin())
 
-    def _transact(self, operation: Callable[[sqlite3.Connection], Result], frees_space: bool) -> Result:
+    def _transact[Result](
+        self, operation: Callable[[sqlite3.Connection], Result], frees_space: bool
+    ) -> Result:
         with self._borrowed("write") as connection:
             connection.execute("BEGIN IMMEDIATE")
             result = operation(connection)

@@ -89,7 +89,7 @@ class NodeClient(ClientBase):
         while True:
             try:
                 return str(self.policy.communication.add_tcpip_peer(*split_address(address), secret))
-            except (LinkError, DeadlineExceeded):
+            except LinkError, DeadlineExceeded:
                 if time.monotonic() > until:
                     raise
                 time.sleep(0.05)

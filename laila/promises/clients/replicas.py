@@ -15,7 +15,7 @@ import time
 from collections.abc import Callable, Mapping
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from laila.artifacts import create_maif
 from laila.errors import AccessDenied, ArtifactNotFound, BadValue, DeadlineExceeded, MixedReplicas, QuorumLost
@@ -42,7 +42,6 @@ from laila.system.host_port import split_address
 from laila.system.runtime.concurrency import wait_until
 from laila.trust.keyring import cluster_keyring
 
-T = TypeVar("T")
 JOIN_TIMEOUT = 40.0
 """Seconds to wait for the links to come up. The DNS of a cluster may remember for 30 s that a pod had no name."""
 _LARGE_EVERY = 16
@@ -248,13 +247,13 @@ def _connect(policy: Policy, nodes: Mapping[str, str], deadline: float) -> None:
         time.sleep(0.005)
 
 
-def _open(make: Callable[[], T], deadline: float) -> T:
+def _open[T](make: Callable[[], T], deadline: float) -> T:
     """Open a store or a pool. A majority is not enough for a new one, so try again while the other links come up."""
     while True:
         try:
             return make()
         # A node that lacks a link itself reports MixedReplicas. A call without a link needs a relay, which may deny it.
-        except (QuorumLost, MixedReplicas, AccessDenied):
+        except QuorumLost, MixedReplicas, AccessDenied:
             if time.monotonic() > deadline:
                 raise
             time.sleep(0.1)

@@ -113,7 +113,7 @@ def _summary(line: str) -> str:
     """The last line of a traceback that is logged as JSON, else the line."""
     try:
         return str(json.loads(line)["error"]).strip().splitlines()[-1]
-    except (ValueError, KeyError, TypeError, IndexError):
+    except ValueError, KeyError, TypeError, IndexError:
         return line[:300]
 
 

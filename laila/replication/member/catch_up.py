@@ -257,7 +257,7 @@ class CatchUp:
                     return page
                 # The rows and the log come first, so the history leaves as much space as it takes.
                 self._transfers.require_space(2 * (page.size + sum(page.large_values.values())))
-            except (NotFound, StorageError):
+            except NotFound, StorageError:
                 break
             self._directory.values.reuse(page.large_values)
             shortfall = await self._transfers.fetch(lease, page.large_values, sources, snapshot)

@@ -10,7 +10,7 @@ import math
 from collections import OrderedDict, deque
 from collections.abc import Callable, Generator, Iterable, Iterator
 from dataclasses import dataclass, field
-from typing import Any, TypeVar
+from typing import Any
 
 from laila.replication.commands import (
     ABSENT,
@@ -38,8 +38,7 @@ from laila.replication.raft.messages import LogEntry
 from laila.replication.storage.table import PAGE_BYTES, TableDamaged, TableFile, get_each, put_sessions
 from laila.replication.storage.values import Values, read_part
 
-T = TypeVar("T")
-Steps = Generator[None, None, T]
+type Steps[T] = Generator[None, None, T]
 Decided = Callable[[Result], object]
 
 MAX_SESSIONS = 4096

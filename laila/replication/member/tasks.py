@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Coroutine, Generator
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from laila.errors import DeadlineExceeded, LailaError
 from laila.replication import timeouts
@@ -16,8 +16,7 @@ from laila.replication.member.host import Host, Reply
 from laila.replication.protocol import Request
 from laila.replication.storage.table import disk_errors
 
-T = TypeVar("T")
-Task = Coroutine[Any, Any, T]
+type Task[T] = Coroutine[Any, Any, T]
 
 
 class _Callback:
@@ -54,7 +53,7 @@ class Tasks:
         self._running[task] = done
         self._resume(task, None)
 
-    async def run(self, job: Callable[[], T]) -> T:
+    async def run[T](self, job: Callable[[], T]) -> T:
         """Run a function in the background."""
         self.jobs += 1
         try:

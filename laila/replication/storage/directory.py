@@ -163,7 +163,7 @@ class Directory:
     def stored_identity(self) -> Identity | None:
         try:
             data = (self._metadata / "member.json").read_bytes()
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             if not (self._metadata / "table").exists():
                 return None
             data = b""

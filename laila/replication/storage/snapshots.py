@@ -7,7 +7,7 @@ import itertools
 import threading
 from collections.abc import Callable, Collection, Iterable, Sequence
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import apsw
 
@@ -23,7 +23,6 @@ from laila.replication.storage.table import (
     TableDamaged,
 )
 
-T = TypeVar("T")
 Page = Sequence[Sequence[Any]]
 """Rows in the order in which they are stored. Each has the fields of a `Row`, and its checksum.
 
@@ -55,11 +54,11 @@ class Snapshot:
         self._read_up_to = b""
         self._hash = 0
 
-    def read(self, query: Callable[[Reader], T]) -> T:
+    def read[T](self, query: Callable[[Reader], T]) -> T:
         with self._lock:
             try:
                 return query(self._reader)
-            except (apsw.InterruptError, apsw.ConnectionClosedError):
+            except apsw.InterruptError, apsw.ConnectionClosedError:
                 raise snapshot_ended() from None
 
     def page(self, after: bytes) -> Page:

@@ -84,7 +84,7 @@ class LockedFile:
             with reported_unless_missing(f"read {self._path}"):
                 artifact = Artifact.load(self._path, trust=self._trust)
             self._publish(artifact)
-        except (ArtifactError, AlreadyPublished, BadValue):
+        except ArtifactError, AlreadyPublished, BadValue:
             self._put_back()
             raise
 

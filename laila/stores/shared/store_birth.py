@@ -58,7 +58,7 @@ class StoreBirth:
 def _written_at(path: str) -> float | None:
     try:
         return os.stat(path).st_mtime  # noqa: PTH116  # at each call of a store, and Path takes twice as long
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return None
     except OSError:
         with reported(f"read {path}"):

@@ -27,7 +27,6 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from operator import attrgetter
 from pathlib import Path
-from typing import TypeVar
 
 from laila.errors import RolledBack, StorageError
 from laila.servers.store_argument import StoreArgument
@@ -50,8 +49,6 @@ from laila.system.files.reserve import Reserve
 from laila.system.files.revalidation import SMB, list_current, read_current, revalidate
 from laila.system.name_rules import check_name, is_name
 from laila.system.runtime.clock import SYSTEM
-
-T = TypeVar("T")
 
 SUFFIX = ".maif"
 _TEMPORARY = re.compile(r"\.(?P<name>.+)\.maif\.[0-9a-f]{12}\.tmp", re.DOTALL)
@@ -114,7 +111,7 @@ class StoreDirectory:
         os.close(os.open(path, os.O_RDONLY | os.O_CLOEXEC))
         return True
 
-    def read_current(self, path: Path, read: Callable[[], T], *, expected: bool = False) -> T:
+    def read_current[T](self, path: Path, read: Callable[[], T], *, expected: bool = False) -> T:
         """Call `read` on the current file at `path`. If that file is `expected`, try again while it is missing."""
         if self.mount.one_kernel:
             return read()
@@ -231,7 +228,7 @@ def names_in(directory: Path, suffix: str = "", *, checked: bool = True) -> list
     with reported_unless_missing(f"list {directory}"):
         try:
             files = list_current(directory)
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return []
     names = (file[: len(file) - len(suffix)] for file in files if file.endswith(suffix))
     return sorted(name for name in names if not checked or is_name(name))

@@ -18,7 +18,6 @@ import contextlib
 import sys
 from collections.abc import Callable
 from pathlib import Path
-from typing import TypeVar
 
 from laila.artifacts import Artifact, Head, TrustSet, Version, read_head, storing
 from laila.artifacts.input_buffer import READ_UP_TO
@@ -44,8 +43,6 @@ from laila.system.files.durable_files import reported_unless_missing, storage_er
 from laila.system.files.revalidation import SMB
 from laila.system.memory import buffers
 from laila.system.name_rules import refuse_case_clash
-
-T = TypeVar("T")
 
 
 class VersionReader:
@@ -168,21 +165,21 @@ class VersionReader:
 
     # -- more than one attempt ---------------------------------------------------------------------------
 
-    def _read(self, name: str, attempt: Callable[[str], T]) -> T:
+    def _read[T](self, name: str, attempt: Callable[[str], T]) -> T:
         """Call `attempt`. After an ArtifactError, call it once more under the shared lock."""
         try:
             return self._retry(name, lambda: attempt(name))
         except ArtifactError:
             try:
                 locked = self._locks.shared(name, "reading")
-            except (LockReentered, LockUnavailable):  # this thread is writing it, or there is no lock
+            except LockReentered, LockUnavailable:  # this thread is writing it, or there is no lock
                 locked = contextlib.nullcontext()
             with locked as hold:
                 if hold is None:
                     raise
                 return self._retry(name, lambda: attempt(name))
 
-    def _retry(self, name: str, attempt: Callable[[], T]) -> T:
+    def _retry[T](self, name: str, attempt: Callable[[], T]) -> T:
         """Call `attempt` until no transient error remains, and convert OSError into one of laila's errors."""
         try:
             return self._read_current(name, attempt)
@@ -198,7 +195,7 @@ class VersionReader:
                 f"there is no artifact {name!r} in {self._directory.root}{before}; names() lists the existing ones"
             ) from error
 
-    def _read_current(self, name: str, attempt: Callable[[], T]) -> T:
+    def _read_current[T](self, name: str, attempt: Callable[[], T]) -> T:
         path = self._directory.artifact(name)
         if self._directory.mount.fstype not in SMB:
             return self._directory.read_current(path, attempt, expected=True)

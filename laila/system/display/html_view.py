@@ -25,7 +25,7 @@ def card(title: str, facts: Mapping[str, object], tables: Mapping[str, Sequence[
     for name, (head, *body) in tables.items():
         if facts or not body:
             parts.append(f'<div style="margin-top:6px">{"" if body else "no "}{_text(name)}</div>')
-        rows = ["".join(map(_value, head, row)) for row in body]
+        rows = ["".join(map(_value, head, row, strict=False)) for row in body]
         parts.append(_table(["".join(map(_label, head)), *rows] if body else []))
     style = f"display:inline-block;max-width:100%;overflow-x:auto;padding:6px 10px;border:{_LINE};border-radius:6px"
     return f'<div style="{style}">{"".join(parts)}</div>'

@@ -55,7 +55,7 @@ def on_terminal() -> bool:
     """Whether standard error is a terminal that can rewrite a line."""
     try:
         return sys.stderr.isatty() and os.environ.get("TERM") != "dumb"
-    except (AttributeError, ValueError):  # there is none, or it is closed
+    except AttributeError, ValueError:  # there is none, or it is closed
         return False
 
 

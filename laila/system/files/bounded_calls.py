@@ -5,12 +5,9 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future
-from typing import TypeVar
 
 from laila.system.runtime import forks
 from laila.system.runtime.clock import SYSTEM, Clock
-
-T = TypeVar("T")
 
 
 class NoResponse(Exception):
@@ -32,7 +29,9 @@ class BoundedCalls:
         self._hanging: set[threading.Event] = set()
         forks.connected.add(self)
 
-    def run(self, call: Callable[[], T], timeout: float, discard: Callable[[T], object] | None = None) -> T:
+    def run[T](
+        self, call: Callable[[], T], timeout: float, discard: Callable[[T], object] | None = None
+    ) -> T:
         """Return or raise the result of `call`, or raise NoResponse after `timeout` seconds.
 
         A result that comes too late is passed to `discard`.

@@ -103,7 +103,7 @@ class FormatFile:
                 flags = os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NONBLOCK
                 with closing(os.open(self._path, flags)) as descriptor:
                     stated = os.read(descriptor, 100)
-            except (FileNotFoundError, NotADirectoryError):
+            except FileNotFoundError, NotADirectoryError:
                 return None
             except OSError as error:
                 if error.errno != errno.EIO:

@@ -1,8 +1,4 @@
-"""Maps of files that hold no descriptor, so that a program can keep thousands of them.
-
-`mmap.mmap` keeps a copy of its file's descriptor, and only Python 3.13 can turn that off. So the file is mapped over an
-anonymous map here. The `mmap` object owns that range of addresses, and unmaps it as usual.
-"""
+"""Maps of files that hold no descriptor, so that a program can keep thousands of them."""
 
 from __future__ import annotations
 
@@ -15,7 +11,6 @@ from typing import Any
 
 from laila.system.libc import last_error
 
-_MAP_FIXED = 0x10
 _MAP_NORESERVE = 0x4000 if sys.platform == "linux" else 0
 _MADV_POPULATE_READ = 22
 _PAGES_PER_WRITE = 512
@@ -27,13 +22,11 @@ def map_file(descriptor: int, size: int, *, shared: bool = False) -> mmap.mmap:
 
     Changes reach the file only if the map is `shared`. Otherwise only the changed pages take memory.
     """
-    area = mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS | _MAP_NORESERVE)
     flags = mmap.MAP_SHARED if shared else mmap.MAP_PRIVATE | _MAP_NORESERVE
-    address = _address_of(area)
-    protection = mmap.PROT_READ | mmap.PROT_WRITE
-    if _libc().mmap(address, size, protection, flags | _MAP_FIXED, descriptor, 0) != address:
-        raise last_error()
-    return area
+    try:
+        return mmap.mmap(descriptor, size, flags, trackfd=False)
+    except ValueError as error:  # it was truncated
+        raise OSError(errno.EIO, f"the file has fewer than {size} bytes") from error
 
 
 def page_in(area: mmap.mmap, at: int, size: int) -> bool:
@@ -91,7 +84,5 @@ def _libc() -> Any:
     import ctypes  # only large files need it
 
     library = ctypes.CDLL(None, use_errno=True)
-    library.mmap.argtypes = (ctypes.c_void_p, ctypes.c_size_t, *[ctypes.c_int] * 3, ctypes.c_long)
-    library.mmap.restype = ctypes.c_void_p
     library.madvise.argtypes = (ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int)
     return library

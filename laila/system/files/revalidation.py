@@ -20,12 +20,9 @@ import os
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import TypeVar
 
 from laila.errors import LailaError
 from laila.system import libc
-
-T = TypeVar("T")
 
 NFS = frozenset({"nfs", "nfs4"})
 """The file system types of NFS mounts."""
@@ -139,7 +136,7 @@ def _statx(path: bytes) -> int:
     return 0
 
 
-def read_current(
+def read_current[T](
     path: str | os.PathLike[str],
     fstype: str,
     read: Callable[[], T],

@@ -62,7 +62,7 @@ def system_call() -> Callable[[int], int] | None:
         import ctypes  # Python has no os.syncfs
 
         native = ctypes.CDLL(None, use_errno=True).syncfs
-    except (ImportError, OSError, AttributeError):
+    except ImportError, OSError, AttributeError:
         return None
 
     def call(descriptor: int) -> int:

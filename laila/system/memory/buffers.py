@@ -15,12 +15,9 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextvars import ContextVar
 from itertools import accumulate
-from typing import TypeVar
 
 from laila.codec import Buffer, Encoded, nbytes_of
 from laila.system.files.extents import BLOCK, THRESHOLD, Extent, view_of
-
-T = TypeVar("T")
 
 MAP_FROM = 1024 * 1024
 NAME_OVERHEAD = 32
@@ -155,7 +152,7 @@ def foresee(size: int) -> None:
     count(-size)
 
 
-def foreseen(items: Iterable[T], size: Callable[[T], int]) -> Iterator[T]:
+def foreseen[T](items: Iterable[T], size: Callable[[T], int]) -> Iterator[T]:
     """Yield the items of a listing, making space for them as it grows. `size` gives the length of an item's name."""
     if not counting():
         yield from items
@@ -221,7 +218,7 @@ def same(one: Encoded | None, other: Encoded | None) -> bool:
     return (
         one.head == other.head
         and len(one.buffers) == len(other.buffers)
-        and all(map(_same, one.buffers, other.buffers))
+        and all(map(_same, one.buffers, other.buffers, strict=False))
     )
 
 

@@ -13,9 +13,6 @@ import math
 import time
 from collections.abc import Callable
 from contextvars import ContextVar
-from typing import TypeVar
-
-T = TypeVar("T")
 
 
 class Abandoned(BaseException):
@@ -64,7 +61,7 @@ class Activity:
         if self.wake is not None:
             self.wake()
 
-    def run(self, work: Callable[..., T], *arguments: object) -> T:
+    def run[T](self, work: Callable[..., T], *arguments: object) -> T:
         """Call `work` in this thread, as a part of this activity. Raises Abandoned, and the errors of `work`."""
         token = _current.set(self)
         try:
@@ -72,7 +69,7 @@ class Activity:
         finally:
             _current.reset(token)
 
-    def run_to_end(self, work: Callable[[], T]) -> T:
+    def run_to_end[T](self, work: Callable[[], T]) -> T:
         """Call `work` so that it reports its progress, but continues after its caller has gone."""
         token = _may_stop.set(False)
         try:

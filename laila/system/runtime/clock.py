@@ -8,11 +8,9 @@ import time
 from collections import defaultdict
 from collections.abc import Callable
 from queue import SimpleQueue
-from typing import Any, TypeVar
+from typing import Any
 
 from laila.system.runtime.mutex import Condition
-
-T = TypeVar("T")
 
 NEGLIGIBLE = 0.02
 """A measurement that takes less than this many seconds needs no pause."""
@@ -106,7 +104,7 @@ class CachedGauge:
         self._known: dict[str, tuple[float, Any]] = {}
         self._paces = defaultdict[str, Pace](lambda: Pace(NEGLIGIBLE))
 
-    def take(self, key: str, read: Callable[[], T]) -> T:
+    def take[T](self, key: str, read: Callable[[], T]) -> T:
         """The result of `read`, or the cached one. Raises the errors of `read`."""
         with self._lock:
             started = self._clock.now()

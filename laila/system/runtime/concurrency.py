@@ -8,17 +8,11 @@ import time
 from collections import deque
 from collections.abc import Callable, Hashable, Iterable
 from contextvars import copy_context
-from typing import TypeVar
 
 from laila.errors import DeadlineExceeded
 
-K = TypeVar("K", bound=Hashable)
-T = TypeVar("T")
-_Threads = dict[threading.Thread, threading.Event]
-"""Threads, each with the event that it sets when its work is done."""
 
-
-def wait_until(
+def wait_until[T](
     probe: Callable[[], T],
     timeout: float,
     *,
@@ -49,7 +43,7 @@ def wait_until(
     return result
 
 
-def in_parallel(
+def in_parallel[K: Hashable, T](
     function: Callable[[K], T],
     items: Iterable[K],
     *,
@@ -86,7 +80,7 @@ def in_parallel(
             except caught as error:
                 errors[index] = error
 
-    threads: _Threads = {}
+    threads: list[threading.Thread] = []
     try:
         _start(threads, min(max_threads, len(keys)) - 1, name, lambda: work(BaseException))
         work(Exception)
@@ -101,23 +95,15 @@ def in_parallel(
     return {key: results[index] for index, key in enumerate(keys)}
 
 
-def _start(threads: _Threads, count: int, name: str, work: Callable[[], None]) -> None:
-    def run(done: threading.Event) -> None:
-        try:
-            work()
-        finally:
-            done.set()
-
+def _start(threads: list[threading.Thread], count: int, name: str, work: Callable[[], None]) -> None:
     with contextlib.suppress(RuntimeError):  # the system is out of threads: those that exist do all the work
         for _ in range(count):
-            done = threading.Event()
             # A daemon, because a call may hang on a dead disk. The context carries the caller's `Activity`.
-            thread = threading.Thread(target=copy_context().run, args=(run, done), name=name, daemon=True)
+            thread = threading.Thread(target=copy_context().run, args=(work,), name=name, daemon=True)
             thread.start()
-            threads[thread] = done
+            threads.append(thread)
 
 
-def _join(threads: _Threads) -> None:
-    for thread, done in threads.items():
-        done.wait()  # in Python 3.11, an interrupted `join` marks a running thread as finished
+def _join(threads: list[threading.Thread]) -> None:
+    for thread in threads:
         thread.join()

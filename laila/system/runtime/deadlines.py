@@ -10,11 +10,8 @@ import math
 import time
 from collections.abc import Callable
 from contextvars import ContextVar, copy_context
-from typing import TypeVar
 
 from laila.system.runtime.reentry import request_context
-
-T = TypeVar("T")
 
 GRACE = 2.0
 """Seconds that a store gets to answer a call whose own timeout is shorter, or has just passed."""
@@ -67,7 +64,7 @@ class Deadline:
         """Return the monotonic time until which a request that begins now may wait for its answer."""
         return max(self.ends, now + min(self.patience, _LAST_CHANCE))
 
-    def run(self, work: Callable[..., T], *arguments: object) -> T:
+    def run[T](self, work: Callable[..., T], *arguments: object) -> T:
         """Call `work` with this as the `current` deadline.
 
         The interpreter itself leaves the copied context, so no exception can keep the deadline in force afterwards.
@@ -76,7 +73,7 @@ class Deadline:
         context.run(_current.set, self)
         return context.run(work, *arguments)
 
-    def run_request(self, work: Callable[..., T], *arguments: object) -> T:
+    def run_request[T](self, work: Callable[..., T], *arguments: object) -> T:
         """Like `run`, for work that a signal handler must not enter again (reentry.py)."""
         context = request_context()
         context.run(_current.set, self)

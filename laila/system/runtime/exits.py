@@ -12,14 +12,6 @@ _exit_calls: set[tuple[int, Callable[[], object]]] = set()
 """The calls that `at_exit_once` has registered, each with the id of its process."""
 
 
-def has_main_thread_ended() -> bool:
-    """Return whether the program is exiting."""
-    main = threading.main_thread()
-    # Before Python 3.13, an exception from a signal handler within `is_alive` marks the thread as ended for good.
-    is_stopped: bool | None = getattr(main, "_is_stopped", None)
-    return not main.is_alive() if is_stopped is None else is_stopped
-
-
 def at_exit(call: Callable[[], object]) -> None:
     """Run `call` once this process's threads have finished, even in a child of multiprocessing. It may run twice."""
     atexit.register(call)
@@ -41,7 +33,7 @@ def at_exit_once(call: Callable[[], object]) -> None:
 
 def is_left_at_exit() -> bool:
     """Whether this is a daemon thread of a program that has ended."""
-    return threading.current_thread().daemon and has_main_thread_ended()
+    return threading.current_thread().daemon and not threading.main_thread().is_alive()
 
 
 def silence_daemon_threads(kind: type[BaseException]) -> None:

@@ -14,12 +14,11 @@ import threading
 import time
 import weakref
 from collections.abc import Callable
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Protocol
 
 from laila.errors import Closed
 from laila.system.runtime.green_threads import threads_are_green
 
-Lock = TypeVar("Lock")
 FORKED = (
     "this process was forked, and the memory and the links of laila stay with its parent; "
     "use laila.connect, which survives a fork, or create a laila.Policy() here and call laila.add_peer again"
@@ -77,7 +76,7 @@ def _notice_patch() -> None:
         _leave_to_parent([owner for owner in owners if owner in connected])  # some leave it for good
 
 
-def unlocked_in_child(lock: Lock) -> Lock:
+def unlocked_in_child[Lock](lock: Lock) -> Lock:
     """Return this `threading` lock, set up to be released in a forked child, where its holder does not exist."""
     _locks.add(lock)
     return lock
@@ -87,15 +86,11 @@ class _Resource(Protocol):
     def close(self) -> None: ...
 
 
-Resource = TypeVar("Resource", bound=_Resource)
-Resource_co = TypeVar("Resource_co", bound=_Resource, covariant=True)
+class _Opener[Resource: _Resource](Protocol):
+    def __call__(self, *, is_forked: bool) -> Resource: ...
 
 
-class _Opener(Protocol[Resource_co]):
-    def __call__(self, *, is_forked: bool) -> Resource_co: ...
-
-
-class PerProcess(Generic[Resource]):
+class PerProcess[Resource: _Resource]:
     """A resource that each process opens for itself, when it first calls this object. Thread-safe."""
 
     def __init__(self, open: _Opener[Resource]) -> None:

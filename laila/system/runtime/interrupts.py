@@ -16,8 +16,6 @@ import traceback
 from collections.abc import Callable, Iterator
 from contextvars import copy_context
 
-from laila.system.runtime.exits import has_main_thread_ended
-
 PATIENCE = 1.0
 """Seconds without an answer after which an interrupted program stops waiting for a clean-up."""
 _LATER_FRACTION = 0.2
@@ -50,7 +48,7 @@ class _CleanUp(threading.Thread):
 def follows_ctrl_c() -> bool:
     """Return whether this thread is handling Ctrl-C, or that has just ended a call or the program."""
     errors = list(_errors_in_handling())
-    if has_main_thread_ended():
+    if not threading.main_thread().is_alive():
         errors.append(getattr(sys, "last_value", None))
     if any(isinstance(error, KeyboardInterrupt) for error in errors):
         return True

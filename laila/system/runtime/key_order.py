@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Hashable, Sequence
 from dataclasses import dataclass, field
-from typing import Generic, TypeVar
 
 
 @dataclass(slots=True, eq=False)
@@ -16,10 +15,7 @@ class Ordered:
     followers: list[Ordered] = field(default_factory=list, kw_only=True)
 
 
-Call = TypeVar("Call", bound=Ordered)
-
-
-class KeyOrder(Generic[Call]):
+class KeyOrder[Call: Ordered]:
     """The last call on each key, for which later calls on it wait. Its owner has a lock."""
 
     def __init__(self) -> None:

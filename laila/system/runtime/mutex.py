@@ -1,47 +1,19 @@
-"""Locks and waits for code that runs in a caller's thread, which Ctrl-C may interrupt at any instant.
-
-With Python 3.14, a `threading.Lock` stayed locked after Ctrl-C, and later calls hung (CPython issue 148874; seen with
-3.14.8).
-"""
+"""Locks and waits for code that runs in a caller's thread, which Ctrl-C may interrupt at any instant."""
 
 from __future__ import annotations
 
-import _thread
-import contextlib
 import operator
 import os
 import signal
 import struct
-import sys
 import threading
 
 from laila.system import libc
 from laila.system.macos import IS_MACOS
-from laila.system.runtime.green_threads import threads_are_green
 
 _SIGACTION = struct.Struct("136x i 12x")
 """`struct sigaction` of glibc and musl on x86-64 and AArch64: only `sa_flags`."""
 _SA_RESTART = 0x10000000
-
-
-class _Guarded(_thread.RLock):  # type: ignore[misc]  # the stubs call it final, Python does not
-    """A lock that knows its owner, and so can release itself after an interrupt."""
-
-    __slots__ = ()
-
-    def __enter__(self) -> bool:  # type: ignore[override]  # `with` passes no arguments
-        try:
-            return self.acquire()
-        except BaseException:
-            with contextlib.suppress(RuntimeError):  # the signal came while this thread waited
-                self.release()
-            raise
-
-
-def new_mutex() -> contextlib.AbstractContextManager[object]:
-    """Create a lock for `with` statements. A thread must not take it twice."""
-    # `threading.Lock` is looked up each time, because gevent may replace it after laila was imported.
-    return _Guarded() if sys.version_info[:2] == (3, 14) and not threads_are_green() else threading.Lock()
 
 
 class Condition(threading.Condition):

@@ -11,9 +11,6 @@ import threading
 import traceback
 from collections.abc import Callable
 from contextvars import Context, ContextVar, copy_context
-from typing import TypeVar
-
-T = TypeVar("T")
 
 REFUSAL = (
     "a callback, a finalizer or a signal handler cannot wait for it while its thread is in the middle of another "
@@ -41,7 +38,7 @@ def is_within(package: str) -> bool:
     )
 
 
-def while_idle(sleep: Callable[[], T]) -> T:
+def while_idle[T](sleep: Callable[[], T]) -> T:
     """Sleep within a request, without any of its locks. A handler may then make requests of its own."""
     context = copy_context()
     context.run(_requester.set, 0)

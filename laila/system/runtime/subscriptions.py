@@ -15,9 +15,8 @@ from typing import NamedTuple
 from laila.system.runtime import forks
 from laila.system.runtime.backoff import doubling
 from laila.system.runtime.clock import SYSTEM
-from laila.system.runtime.mutex import new_mutex
 
-Notifications = Generator[Iterable[str], None, None]
+Notifications = Generator[Iterable[str]]
 Feed = Callable[[Collection[str]], Notifications]
 """Takes a live view of the subscribed keys, and yields those that may have been written: at least every `FEED_TURN`
 seconds, and each key once when the feed has begun to cover it. Each result is iterated under the lock that guards
@@ -64,7 +63,7 @@ class Subscriptions:
         """Start without subscribers and without a thread, as a forked child must."""
         self.by_key.clear()
         self._listeners: dict[Listener, Callable[[], None]] = {}
-        self._lock = new_mutex()
+        self._lock = threading.Lock()
         self._closed = threading.Event()
         self.feed_is_live = False
         """Whether a feed is open and reports writes."""

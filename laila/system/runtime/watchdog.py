@@ -16,7 +16,6 @@ import time
 from collections.abc import Callable
 
 from laila.system.runtime.green_threads import threads_are_green
-from laila.system.runtime.mutex import new_mutex
 from laila.system.runtime.timers import LINGER, call_later
 
 
@@ -29,7 +28,7 @@ class Watchdog:
     def __init__(self, seconds: float, expired: Callable[[], object]) -> None:
         self._seconds = seconds
         self._expired = expired
-        self._lock = new_mutex()
+        self._lock = threading.Lock()
         self._timer: _KernelTimer | None = None
         self._cancel_timer: Callable[[], None] | None = None
         self._renew_at = -math.inf
@@ -63,7 +62,7 @@ class Watchdog:
             return None
         try:
             timer = _KernelTimer(self._seconds)
-        except (ImportError, OSError):
+        except ImportError, OSError:
             return None
         try:
             threading.Thread(target=self._watch, args=(timer,), name="laila-watchdog", daemon=True).start()
@@ -91,7 +90,7 @@ class Watchdog:
 
 
 class _KernelTimer:
-    """A timerfd that expires `seconds` after each `restart`. The `os` module has those only from Python 3.13 on."""
+    """A timerfd that expires `seconds` after each `restart`. Unlike `os`, it keeps the GIL meanwhile."""
 
     def __init__(self, seconds: float) -> None:
         import ctypes  # few programs need it

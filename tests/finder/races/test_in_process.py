@@ -657,7 +657,7 @@ def test_native_code_changes_no_file(use, races, node_modules, monkeypatch, runn
     monkeypatch.chdir(Path("node").rename("jest_project"))  # named like jest's cache, which may be written
     Path("node_modules").symlink_to(node_modules)
     subprocess.run(["gcc", "-shared", "-fPIC", "-w", "-o", "addon.node", "addon.c"], check=True)
-    command = from_conda("nodejs", "22", "node"), *f"node_modules/.bin/{runner}".split()
+    command = from_conda("nodejs", "26", "node"), *f"node_modules/.bin/{runner}".split()
     environment = [] if has_python else ["LAILA_LAB_PYTHON=/missing", "PATH=/missing"]
     result = races("--", "env", *environment, *command, "--testTimeout=60000", "native.test")
 
@@ -680,12 +680,12 @@ def test_native_code_changes_no_file(use, races, node_modules, monkeypatch, runn
 @pytest.mark.parametrize(
     ("version", "runner", "scheme", "kind"),
     [
-        ("22", "jest", "postgresql", "postgres"),
+        ("26", "jest", "postgresql", "postgres"),
         ("18", "jest", "mongodb", "mongodb"),
         ("18", "vitest run --globals", "postgresql", "postgres13"),
     ],
 )
-@pytest.mark.thorough(but=["22"])
+@pytest.mark.thorough(but=["26"])
 @NODE
 def test_a_response_waits_for_its_races(use, races, node_modules, monkeypatch, version, runner, scheme, kind):
     use(scheme, kind)

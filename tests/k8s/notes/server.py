@@ -27,7 +27,7 @@ class NoteHandler(BaseHTTPRequestHandler):
                 store.request(self.command, self.path, body, dict(self.headers))
                 response = store.getresponse()
                 return response.status, response.read()
-            except (OSError, http.client.HTTPException):
+            except OSError, http.client.HTTPException:
                 return 502, b""
         if self.headers["Token"] != os.environ["TOKEN"]:
             return 403, b""

@@ -81,7 +81,7 @@ def on_disk(path):
         except OSError:
             try:
                 part = next(name for name in _listdir(found) if name.casefold() == part.casefold())
-            except (OSError, StopIteration):
+            except OSError, StopIteration:
                 return path if found == IGNORES_CASE or text.startswith(found) else found + text[len(found) :]
         found = f"{found}/{part}"
     return path if found == text else found

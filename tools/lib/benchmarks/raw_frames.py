@@ -120,7 +120,7 @@ def serve_threads(listener: socket.socket, wrap: Callable[[socket.socket], socke
     def client(sock: socket.socket) -> None:
         try:
             serve_socket(wrap(sock), store)
-        except (OSError, EOFError):
+        except OSError, EOFError:
             sock.close()  # the client went away
 
     while True:

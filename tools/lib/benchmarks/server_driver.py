@@ -130,7 +130,7 @@ def idle(storages: dict[str, Counted], seconds: int) -> Numbers:
 
     def hold(address: str) -> None:
         holders = [new_agent(address, f"holder-{task}").start_heartbeat() for task in tasks]
-        check(all(map(DistributedAgent.claim_task, holders, tasks)), "a new task was taken")
+        check(all(map(DistributedAgent.claim_task, holders, tasks, strict=False)), "a new task was taken")
         ready.release()
         threading.Event().wait()
 

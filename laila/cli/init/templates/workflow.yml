@@ -18,7 +18,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.13"
+          python-version: "3.15"
       # laila is not on PyPI, so its wheel is part of this repository.
       - run: pip install './@WHEEL@[@EXTRAS@]' pytest
 @SETUP_STEPS@

@@ -7,7 +7,6 @@ from collections.abc import Callable, Sequence
 from contextlib import nullcontext, suppress
 from dataclasses import replace
 from functools import partial
-from typing import TypeVar
 
 from laila.errors import BadConfig, LabError
 from laila.finder.campaign.candidates import Candidate
@@ -28,7 +27,6 @@ from laila.lab.remote.calls import Pin
 from laila.lab.remote.protocols.base import as_pattern
 from laila.lab.report import run_folder
 
-S = TypeVar("S", bound=Stage)
 _MAX_ROWS = 2000
 """The most rows that a raced request may change. With more, each trial would take seconds."""
 _TOO_LARGE = f"it changes more than {_MAX_ROWS:,} rows (name it with --request to try it)"
@@ -191,7 +189,7 @@ class EndToEndSearch:
             # If the copy creates a row of its own or is refused, the two requests cannot meet at a row.
             if not race.needs_copy or race.shares_a_row_with(changes):
                 self._try_apart(race, (copy, race.requests[-1]), partial(RewindStage, rewinder))
-        except (NeedsEarlierResult, Unfaithful, ChangesNothing):
+        except NeedsEarlierResult, Unfaithful, ChangesNothing:
             self._note_untried(race, "the later request needs the result of the earlier one")
 
     def _try_inserts(self, rewinder: Rewinder, race: RecordedRace) -> None:
@@ -250,7 +248,7 @@ class EndToEndSearch:
 
     # -- both ways
 
-    def _try_apart(
+    def _try_apart[S: Stage](
         self, race: RecordedRace, requests: Sequence[Request], stage_for: Callable[[Sequence[Delivery]], S]
     ) -> S:
         """Run the experiment on different replicas, or else on those of the test. Return the stage that has run it."""

@@ -14,7 +14,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -25,7 +25,6 @@ from laila.finder.races.shadows.base import QueryError, Row, Schema
 from laila.finder.races.shadows.shadow import Shadow
 from laila.lab.remote.calls import SourceLine
 
-T = TypeVar("T")
 _TIMEOUT = 60.0
 _MAX_ERROR = 200
 _PREFIX = "laila-races-"
@@ -49,7 +48,9 @@ class Link:
         greeting: Greeting = msgspec.convert(self._receive(_TIMEOUT), Greeting)
         return greeting
 
-    def call(self, command: str, result: type[T], *, timeout: float | None = _TIMEOUT, **arguments: Any) -> T:
+    def call[T](
+        self, command: str, result: type[T], *, timeout: float | None = _TIMEOUT, **arguments: Any
+    ) -> T:
         with self._lock:
             with suppress(OSError):  # there will be no answer either
                 self._socket.sendall(json.dumps({"do": command, **arguments}).encode() + b"\n")

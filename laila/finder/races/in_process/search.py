@@ -169,7 +169,7 @@ class InProcessSearch:
                     self._shadows.remove(self._shadows[greeting.shadow])
                 case messages.Problem():
                     self.tally.unjudged[f"some requests, because {greeting.text}"] = None
-        except (AgentGone, NoShadow):
+        except AgentGone, NoShadow:
             pass  # the command's exit code tells of the first, and `errors` of the second
         except Exception as error:
             self._errors[f"the lab has failed with {type(error).__name__}: {error}"] = None

@@ -82,7 +82,7 @@ class MySqlDialect(Dialect):
         for table in tables:
             columns = ", ".join(map(_name, table.columns))
             kinds = table.columns.values()
-            values = [f"({', '.join(map(_literal, row, kinds))})" for row in rows[table.sql]]
+            values = [f"({', '.join(map(_literal, row, kinds, strict=False))})" for row in rows[table.sql]]
             statements.append(f"DELETE FROM {table.sql}")
             statements += [
                 f"INSERT INTO {table.sql} ({columns}) VALUES {', '.join(values[at : at + _ROWS_PER_INSERT])}"

@@ -72,7 +72,7 @@ class CommandAccess(Capability):
         container = self._project.container(next(iter(self._project.services)))
         try:
             b"".join(container.get_archive(f"{COMMAND_DIR}/probe")[0])
-        except (self._engine.errors.DockerException, OSError):
+        except self._engine.errors.DockerException, OSError:
             return False
         return True
 

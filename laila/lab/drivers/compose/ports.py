@@ -156,7 +156,7 @@ def _is_local(text: str) -> bool:
         address = ipaddress.IPv4Address(text)
         with socket.socket() as probe:
             probe.bind((text, 0))
-    except (ValueError, OSError):
+    except ValueError, OSError:
         return False
     return not (address.is_loopback or address.is_unspecified or address.is_multicast or address.is_reserved)
 

@@ -186,7 +186,7 @@ class ProjectStorage:
                 return self._outside(mount, f"the directory {path}, which has an access control list")
             if path.exists() and not os.statvfs(path).f_bavail and os.statvfs(path).f_blocks:
                 return self._outside(mount, f"the directory {path}, whose disk is full")
-        except (OSError, StorageError):
+        except OSError, StorageError:
             return self._outside(mount, f"the directory {path}, which the lab cannot read")
         if real.fstype in ("tmpfs", "ramfs"):
             return Storage(ephemeral=f"a {real.fstype} of the host", directory=str(path))

@@ -80,7 +80,7 @@ class ContainerProgram(Program):
         """The next bytes; fewer than `count` only at the end."""
         try:
             return bytes(self._reader.read(count))
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return b""  # closed by another thread: treated as the end
 
     def wait(self, timeout: float) -> bool:

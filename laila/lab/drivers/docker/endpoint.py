@@ -97,7 +97,7 @@ def _read(file: Path, *keys: str) -> Any:
         content = json.loads(file.read_bytes().strip() or b"{}")
         for key in keys:
             content = (content or {}).get(key)
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return None
     except (OSError, ValueError, AttributeError) as error:
         raise LabError(

@@ -37,7 +37,9 @@ _SOURCES_LABEL = "dev.laila.sources"
 _BASE_LABEL = "dev.laila.base"
 _BASE_REPOSITORIES = ("python", "laila-base")
 """Only local images with these names are tried as a base, because trying one runs its code."""
-_BASE_PROBE = "import ensurepip, os, sys; os.confstr('CS_GNU_LIBC_VERSION'); sys.exit(sys.version_info < (3, 15))"
+_BASE_PROBE = (
+    "import ensurepip, os, sys; os.confstr('CS_GNU_LIBC_VERSION'); sys.exit(sys.version_info < (3, 15))"
+)
 """Succeeds with Python 3.15 or newer that can install packages, and with the C library that clock faults need."""
 _PROXY_VARIABLES = ("HTTP_PROXY", "HTTPS_PROXY", "NO_PROXY")
 _STEP = re.compile(r"^(?:#\d+ \[.*?\d+/\d+\]|Step \d+/\d+ :) (?:RUN (?:--\S+\s+)*)?(.*)", re.MULTILINE)

@@ -97,5 +97,5 @@ def firewall_rules() -> list[str]:
         if program is None or BRIDGES_ARE_FILTERED.read_text(encoding="ascii").strip() != "1":
             return []
         return supervisor.run_program([program, "-w", "5", "-S"], 30).stdout.splitlines()
-    except (OSError, subprocess.SubprocessError):
+    except OSError, subprocess.SubprocessError:
         return []

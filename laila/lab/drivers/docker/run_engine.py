@@ -14,7 +14,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import asdict
 from functools import cached_property
-from typing import Any, TypeVar
+from typing import Any
 
 from laila.errors import BadConfig, LabError, LailaError
 from laila.lab.drivers.base import Driver, record
@@ -28,7 +28,6 @@ from laila.lab.remote import supervisor
 from laila.lab.topology.image_recipe import ImageRecipe
 from laila.system.runtime.concurrency import in_parallel
 
-T = TypeVar("T")
 FILES_DIR = "/run/secrets"
 """The directory of a node's `files`."""
 CLOCKS_DIR = "/run/laila-clocks"
@@ -66,7 +65,7 @@ class RunEngine:
         self.errors: Any = importlib.import_module("docker.errors")
         self.disks = disks.LoopDisks(driver.run.path / "disks", driver.topology.state_mib)
 
-    def request(self, action: str, call: Callable[[], T], *, attempts: int = 1) -> T:
+    def request[T](self, action: str, call: Callable[[], T], *, attempts: int = 1) -> T:
         """Call the engine. Its errors become a LabError that reads "the engine could not `action`"."""
         for attempt in range(1, attempts + 1):
             try:

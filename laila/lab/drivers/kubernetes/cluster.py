@@ -11,7 +11,7 @@ import ssl
 import threading
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 from urllib.parse import urlencode
 
 from laila.errors import BadConfig, LabError, LailaError
@@ -20,7 +20,6 @@ from laila.lab.topology.image_recipe import TAG
 from laila.system.line_channel import STDERR, STDOUT, Program, run_to_end
 from laila.system.runtime.concurrency import wait_until
 
-T = TypeVar("T")
 _REQUEST_TIMEOUT = 30
 """The timeout of one request, in seconds. Clients before version 37 accept only integers."""
 _REMEDY = (
@@ -57,7 +56,7 @@ def error_summary(error: BaseException) -> str:
     if body:
         try:
             return str(json.loads(body)["message"])[:300]
-        except (ValueError, KeyError, TypeError):
+        except ValueError, KeyError, TypeError:
             return str(body).strip()[:300]
     text = str(getattr(error, "reason", "") or error).strip().splitlines()
     return text[-1][:300] if text else type(error).__name__
@@ -128,7 +127,7 @@ class Cluster:
         # Unlike Path's method, this function raises no error for a user without a home.
         return os.pathsep.join(str(Path(file).absolute()) for file in map(os.path.expanduser, files))
 
-    def request(self, action: str, request: Callable[..., T], *args: Any, **kwargs: Any) -> T:
+    def request[T](self, action: str, request: Callable[..., T], *args: Any, **kwargs: Any) -> T:
         """Call the API server. Its errors become a LabError that reads "the cluster did not `action`"."""
         try:
             return request(*args, **{"_request_timeout": _REQUEST_TIMEOUT, **kwargs})
@@ -142,7 +141,7 @@ class Cluster:
         except (self._http_error, OSError) as error:
             raise LabError(f"{self.where} does not answer ({error_summary(error)}): {_REMEDY}") from error
 
-    def find(self, action: str, request: Callable[..., T], *args: Any, **kwargs: Any) -> T | None:
+    def find[T](self, action: str, request: Callable[..., T], *args: Any, **kwargs: Any) -> T | None:
         """Ask the API server for an object, and return None if it does not exist. Raises like `request`."""
         try:
             return self.request(action, request, *args, **kwargs)

@@ -182,7 +182,7 @@ class Group:
         files = _controllers().get(controller)
         try:
             return int((files.root / self.name / getattr(files, which)).read_text("ascii")) if files else 0
-        except (OSError, ValueError):  # there is no such group, or no limit
+        except OSError, ValueError:  # there is no such group, or no limit
             return 0
 
     def oom_kills(self) -> int:

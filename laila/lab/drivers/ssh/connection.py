@@ -78,7 +78,7 @@ class Connector:
                     self._spec, lambda: stack.enter_context(closing(library().Agent())).get_keys()
                 )
                 transport = self._log_in(known, sorted(keys, key=lambda key: key.asbytes() != self._accepted))
-        except (LabError, BadConfig):
+        except LabError, BadConfig:
             raise
         except Exception as error:  # errors of paramiko and of sockets
             raise _unreachable(self._spec, error) from error

@@ -17,7 +17,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
-from typing import Any, ClassVar, TypeVar
+from typing import Any, ClassVar
 
 from laila.errors import BadConfig, LabError
 from laila.lab.drivers.clients import with_marks
@@ -30,7 +30,6 @@ from laila.lab.topology import HostSpec, Topology, VolumeSpec
 from laila.system import ssh
 from laila.system.line_channel import STDERR, STDOUT, Program
 
-T = TypeVar("T")
 OLDEST_PYTHON = (3, 11)
 SHARED_VOLUME_TIMEOUT = 10.0
 """Seconds within which one host must see what another one has written on a shared volume."""
@@ -75,7 +74,7 @@ class SshProgram(Program):
     def _lost(self) -> LabError:
         return LabError(f"the connection to {self._where} was lost")
 
-    def _call(self, method: Callable[..., T], *arguments: Any) -> T:
+    def _call[T](self, method: Callable[..., T], *arguments: Any) -> T:
         """Call a method of the channel that may send a message. Reading does too: it adjusts the window."""
         with self._connected(), self.raw.get_transport().packetizer.while_open(self.raw):
             return method(*arguments)
@@ -317,7 +316,7 @@ class SshHosts:
         """The names of the nodes on a host, including extra nodes."""
         return [name for name in self._topology.all_names if self.of(name) is host]
 
-    def try_each(
+    def try_each[T](
         self, request: Callable[[SshHost], T], hosts: Iterable[SshHost] | None = None
     ) -> dict[SshHost, T | LabError]:
         """Call `request` for several hosts in parallel, by default for all. Returns each host's result or error."""
@@ -332,7 +331,7 @@ class SshHosts:
         with ThreadPoolExecutor(_MAX_PARALLEL) as pool:
             return dict(zip(selected, pool.map(one, selected), strict=True))
 
-    def on_all(self, request: Callable[[SshHost], T]) -> dict[SshHost, T]:
+    def on_all[T](self, request: Callable[[SshHost], T]) -> dict[SshHost, T]:
         """Call `request` for all hosts in parallel. Raises LabError with the errors of all hosts that failed."""
         answers = self.try_each(request)
         if failed := [str(answer) for answer in answers.values() if isinstance(answer, LabError)]:

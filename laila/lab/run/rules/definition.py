@@ -11,14 +11,13 @@ from contextvars import ContextVar
 from dataclasses import dataclass, field
 from functools import cached_property, partial
 from random import Random
-from typing import Any, ClassVar, TypeVar, overload
+from typing import Any, ClassVar, overload
 
 from laila.errors import BadConfig
 from laila.lab.checkers.rules import ALWAYS, AT_END, EVENTUALLY, Model
 from laila.lab.checkers.verdict import SOMETIMES
 from laila.lab.run.node import Node
 
-F = TypeVar("F", bound=Callable[..., Any])
 OPERATION = "operation"
 _DECLARATION = "_laila_declaration"
 _serial_numbers = itertools.count(1)
@@ -132,12 +131,12 @@ def unique(workload: RuleBasedWorkload) -> str:
 
 
 @overload
-def operation(method: F, /) -> F: ...
+def operation[F: Callable[..., Any]](method: F, /) -> F: ...
 @overload
-def operation(
+def operation[F: Callable[..., Any]](
     *, weight: float = 1.0, precondition: Callable[[Any], object] | None = None, **arguments: Any
 ) -> Callable[[F], F]: ...
-def operation(
+def operation[F: Callable[..., Any]](
     method: F | None = None,
     /,
     *,
@@ -177,7 +176,7 @@ def operation(
     return partial(_declare, declaration) if method is None else _declare(declaration, method)
 
 
-def always(method: F) -> F:
+def always[F: Callable[..., Any]](method: F) -> F:
     """Declare a rule that must hold at all times. It is evaluated while the clients work, and once more at the end.
 
     A rule is violated if an assertion fails, or if it returns a false value other than None. Any other exception means
@@ -192,10 +191,10 @@ def always(method: F) -> F:
 
 
 @overload
-def eventually(method: F, /) -> F: ...
+def eventually[F: Callable[..., Any]](method: F, /) -> F: ...
 @overload
-def eventually(*, within: float = 30.0) -> Callable[[F], F]: ...
-def eventually(method: F | None = None, /, *, within: float = 30.0) -> Any:
+def eventually[F: Callable[..., Any]](*, within: float = 30.0) -> Callable[[F], F]: ...
+def eventually[F: Callable[..., Any]](method: F | None = None, /, *, within: float = 30.0) -> Any:
     """Declare a rule that must come to hold after all faults are healed and the clients have stopped.
 
     Example:
@@ -212,7 +211,7 @@ def eventually(method: F | None = None, /, *, within: float = 30.0) -> Any:
     return partial(_declare, declaration) if method is None else _declare(declaration, method)
 
 
-def at_end(method: F) -> F:
+def at_end[F: Callable[..., Any]](method: F) -> F:
     """Declare a rule that must hold at the end. It is evaluated once, after the `eventually` rules.
 
     Example:
@@ -223,7 +222,7 @@ def at_end(method: F) -> F:
     return _declare(Declaration(AT_END), method)
 
 
-def sometimes(method: F) -> F:
+def sometimes[F: Callable[..., Any]](method: F) -> F:
     """Declare a condition that must return a true value at least once. Otherwise the verdict is unknown.
 
     Use it to make sure that a run, or a campaign as a whole, has reached the case that you want to test.
@@ -257,7 +256,7 @@ def declarations(workload: type[RuleBasedWorkload]) -> dict[str, Declaration]:
     return declared
 
 
-def _declare(declaration: Declaration, method: F) -> F:
+def _declare[F: Callable[..., Any]](declaration: Declaration, method: F) -> F:
     if not inspect.isfunction(method):
         raise BadConfig(
             f"expected a method, not {method!r}; pass options by name, as in @eventually(within=10)"

@@ -12,7 +12,7 @@ def reads_changes_writes(module):
     def read(path):
         try:
             return json.loads(path.read_text())
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return []
 
     def register(self, *words, **more):
