@@ -28,7 +28,7 @@ from laila.cli.output import address_of, for_stdout, print_result, show
 from laila.cli.storages import STORE_ENV, values_on_disk
 from laila.codec import Buffer, Encoded, msgpack_head, nbytes_of
 from laila.codec.decoder import BYTEARRAY_BUFFER, BYTES_BUFFER
-from laila.errors import BadConfig, DeadlineExceeded, LailaError, Unreachable
+from laila.errors import BadConfig, DeadlineExceeded, LailaError, Unreachable, UnsupportedType
 from laila.net.limits import memory
 from laila.net.link_future import LinkFuture
 from laila.pools import EntryKey
@@ -43,7 +43,7 @@ from laila.pools.entries import (
     with_bytes_payload,
     with_packed_payload,
 )
-from laila.pools.ids import nickname_id
+from laila.pools.ids import is_uuid, nickname_id
 from laila.replication.addresses import DEFAULT_POOL, NodesAddress, is_node
 from laila.system.display import formatting
 from laila.system.files.durable_files import reported
@@ -325,28 +325,39 @@ def _remember_prefix(arguments: argparse.Namespace) -> None:
 
     if arguments.id or arguments.nickname or arguments.bytes:
         raise BadConfig("--prefix prints several entries; leave out the id, --nickname and --bytes")
-    opening = '{"entries": ['
     count = 0
+    unreadable = 0
 
     def print_entries(records: dict[str, Encoded]) -> None:
-        nonlocal count
+        nonlocal count, unreadable
         for key, record in records.items():
             _require_memory(record)
             nickname = record_header(record).nickname
-            value = _decoded(record)
+            name = formatting.plain(nickname or key)
+            try:
+                value = _decoded(record)
+            except UnsupportedType as error:
+                print(f"laila: {name} is left out: {formatting.plain(str(error))}", file=sys.stderr)
+                unreadable += 1
+                continue
             if arguments.json:
                 entry = {"id": key, "nickname": nickname, "value": plain(value), "type": type(value).__name__}
-                sys.stdout.write((", " if count else opening) + json.dumps(entry))
+                sys.stdout.write((", " if count else "") + json.dumps(entry))
             else:
-                print(formatting.plain(nickname or key), json.dumps(plain(value)), sep="\t")
+                print(name, json.dumps(plain(value)), sep="\t")
             count += 1
 
     request = prefix_calls.first_request(arguments.prefix, None, None, values=True)
-    with values_on_disk(), _peer(arguments) as peer:
+    with values_on_disk(), _peer(arguments) as peer, contextlib.ExitStack() as stack:
+        if arguments.json:
+            sys.stdout.write('{"entries": [')
+            stack.callback(lambda: print(f'], "count": {count}}}'))
         for call in prefix_calls.reading(prefix_calls.Source(peer, arguments.pool), request, print_entries):
             _await(call, arguments.timeout)
-    if arguments.json:
-        print(f'{"" if count else opening}], "count": {count}}}')
+    if unreadable:
+        raise UnsupportedType(
+            f"entries left out: {unreadable}; read them in a program that has their classes"
+        )
 
 
 def _print_in_pieces(arguments: argparse.Namespace, record: Encoded) -> bool:
@@ -451,13 +462,16 @@ def _forget_prefix(arguments: argparse.Namespace) -> None:
     option("[PREFIX]", "list only the entries whose nicknames begin with this"),
     option("--ids", "print only the ids; without a prefix, this is much faster for a large pool"),
     option("--limit N", "list at most this many entries"),
-    option("--after NAME", "begin after this nickname, such as the last of the previous page"),
+    option("--after NAME", "begin after this nickname or id, such as the last of the previous page"),
     *_COMMON,
 )
 def ls(arguments: argparse.Namespace) -> None:
     prefix = arguments.prefix or (None if arguments.ids else "")
     with _peer(arguments) as peer:
-        listing = peer.keys(arguments.pool, prefix=prefix, limit=arguments.limit, after=arguments.after)
+        after = arguments.after
+        if after is not None and is_uuid(after):  # only the entry knows its place in the order
+            after = _finish(peer.remember([after], pool=arguments.pool), arguments.timeout)[0]
+        listing = peer.keys(arguments.pool, prefix=prefix, limit=arguments.limit, after=after)
         keys = _finish(listing, arguments.timeout)
     if arguments.json:
         result = {"pool": arguments.pool, "count": len(keys), "ids": keys}

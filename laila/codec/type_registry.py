@@ -122,20 +122,20 @@ def describe(cls: type, name: str | None, encode: Convert, decode: Convert) -> R
     )
 
 
-_VALUES = (bool, int, float, complex, str, bytes, bytearray, list, tuple, set, frozenset, dict)
+_VALUES = (bool, int, float, complex, str, bytes, bytearray, list, tuple, set, frozenset, dict, frozendict)
 
 
 def _describe_dataclass(cls: Any, name: str) -> RegisteredClass:
-    # Imported here, because these two modules take a third of the time of `import laila`, and only dataclasses need
-    # them.
+    # Imported here, because these modules take a third of the time of `import laila`, and only dataclasses need them.
     import dataclasses
     import inspect
+    from annotationlib import Format  # evaluating the annotations would fail for a forward reference
 
     if issubclass(cls, _VALUES) or getattr(cls, "__pydantic_config__", {}).get("extra") == "allow":
         raise BadValue(f"{_describe(cls)} has state other than its fields: give encode= and decode=")
     fields = dataclasses.fields(cls)
     taken = {field.name for field in fields if field.init}
-    parameters = inspect.signature(cls).parameters.values()
+    parameters = inspect.signature(cls, annotation_format=Format.STRING).parameters.values()
     named = {p.name for p in parameters if p.kind in (p.POSITIONAL_OR_KEYWORD, p.KEYWORD_ONLY)}
     any_name = any(p.kind is p.VAR_KEYWORD for p in parameters)
     needed = {p.name for p in parameters if p.name in named and p.default is p.empty}

@@ -1,8 +1,8 @@
 """The worker threads for pools that block on disks and networks.
 
-Calls of one source on the same key
-run in the order in which they arrived; all others run in parallel. When no further thread can be started, the existing
-workers run all calls. A call that has to wait for anything but its pool raises Postponed: it is run again in a
+Calls of one source on the same key run in the order in which they arrived, and one on `ALL_KEYS` keeps its order with
+each of them. All others run in parallel. When no further thread can be started, the existing workers run all calls.
+A call that has to wait for anything but its pool raises Postponed: it is run again in a
 thread that may wait, keeps its place in the order, and blocks no worker.
 
 Each pool has its own workers, so the calls that wait for one pool do not delay those on another.
@@ -33,7 +33,7 @@ from laila.errors import Busy, Closed, PeerLost
 from laila.pools.backend import Backend, Served
 from laila.system.runtime import interrupts
 from laila.system.runtime.exits import at_exit
-from laila.system.runtime.key_order import KeyOrder, Ordered
+from laila.system.runtime.key_order import ALL_KEYS, KeyOrder, Ordered
 from laila.system.runtime.mutex import Flag
 from laila.system.runtime.watchdog import Watchdog
 
@@ -85,6 +85,8 @@ class _Lane:
         """The number of unfinished calls."""
         self.keys = 0
         """The number of keys in unfinished calls."""
+        self.queued_pools: list[Pool] = []
+        """Those whose `is_queued` it has set, until it has no calls left."""
 
     def try_submit(self, call: Callable[[], object]) -> bool:
         """Hand a call to the workers. Returns False if the program is exiting or there is no worker."""
@@ -198,11 +200,20 @@ class KeyedExecutor:
     def _enter(self, call: Callable[[], object], keys: Sequence[Hashable], pool: Pool | None) -> _Task:
         """Count a call, and give it its place in the order. Call it with the lock."""
         lane = self._lane(pool)
+        first = keys[0] if keys and type(keys[0]) is tuple else ()
+        is_barrier = bool(first) and first[-1] is ALL_KEYS
+        if is_barrier:
+            keys = [first, *(key for key in self._order.last if type(key) is tuple and key[:2] == first[:2])]
         task = _Task(keys, call, lane)
         lane.calls += 1
         lane.keys += len(keys)
         self._running += 1
         self._order.enter(task)
+        if is_barrier and pool is not None:
+            pool.is_queued = True
+            lane.queued_pools.append(pool)
+        elif first and lane.queued_pools:
+            self._order.follow(task, (*first[:2], ALL_KEYS))
         return task
 
     def defer(self, call: Callable[[], object], keys: Callable[[], Sequence[Hashable]], pool: Pool) -> bool:
@@ -359,6 +370,8 @@ class KeyedExecutor:
         self._running -= 1
         task.lane.calls -= 1
         task.lane.keys -= len(task.keys)
+        while not task.lane.calls and task.lane.queued_pools:
+            task.lane.queued_pools.pop().is_queued = False
         if self._draining or self._closed:  # only then does a thread wait
             self._idle.notify_all()
         return self._order.leave(task)

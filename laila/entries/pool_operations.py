@@ -81,7 +81,7 @@ def copies(references: Sequence[str], entries: Sequence[Entry]) -> dict[str, Enc
 
 def may_block(pool: Pool) -> bool:
     """Whether an operation on this pool, or on one that it reads through to, may wait."""
-    while not pool.capabilities.blocking:
+    while not (pool.capabilities.blocking or pool.is_queued):
         upstream = pool.upstream
         if upstream is None:
             return False

@@ -37,6 +37,7 @@ from laila.pools.ids import resolve_global_id, resolve_ids, split_reference
 from laila.pools.operations import forget_if, outcome_unknown, require_found, store_if
 from laila.pools.prefixes import forget_prefix, read_page
 from laila.system.memory.buffers import MemoryReservation
+from laila.system.runtime.key_order import ALL_KEYS
 
 if TYPE_CHECKING:
     from laila.entries.keyed_executor import KeyedExecutor
@@ -300,9 +301,10 @@ class VersionedOperation(RepeatedRead):
 
     def start(self, source: str, *, defer: bool = False) -> None:
         """Begin, after the earlier calls of this source on the entry."""
-        keys = {*self._keys, *self._request.conditions, *self._request.ids}
+        keys: set[object] = {*self._keys, *self._request.conditions, *self._request.ids}
         if self._request.has_prefix:
-            keys = set()
+            # A removal goes on after its caller's timeout, and must not take what that caller writes next.
+            keys = {ALL_KEYS} if self._request.writes else set()
         self._submit([(source, self._pool.global_id, key) for key in keys], defer)
 
     def _run(self) -> None:

@@ -469,7 +469,7 @@ def after_change(backend: Backend, changed: object = True) -> Iterator[None]:
             error.message = f"{error.message.removesuffix(f'; {MAYBE_CHANGED}')}; {MAYBE_CHANGED}"
         if may_have_run(error):
             raise
-        raise OutcomeUnknown(f"{error}; {MAYBE_CHANGED}") from error
+        raise OutcomeUnknown(f"a step after the first change has failed: {error}; {MAYBE_CHANGED}") from error
 
 
 @contextmanager

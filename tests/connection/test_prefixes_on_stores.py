@@ -1,17 +1,24 @@
 """The calls with a prefix on each kind of store, and their order among the other calls of a connection."""
 
 import asyncio
+import enum
 import json
 import os
 import subprocess
 
 import pytest
 
+import laila
 from laila import constant, errors
 from tests.entries.prefix_conformance import Prefixes, fill
 from tests.support.running_nodes import LAILA
 
 pytestmark = pytest.mark.real
+
+
+@laila.register(name="tests.Shade")
+class Shade(enum.Enum):
+    DARK = 1
 
 
 class TestStores(Prefixes):
@@ -120,6 +127,12 @@ def test_the_commands_take_a_prefix(store, tmp_path):
     assert [entry["value"] for entry in entries] == ["a", "b\x1b", "c"]
     page = json.loads(run("ls", "shell/", "--after", "shell/a", "--limit", "1", "--json"))
     assert page["ids"] == [entries[1]["id"]]
+    after_id = json.loads(run("ls", "shell/", "--after", entries[1]["id"], "--json"))
+    assert after_id["ids"] == [entries[2]["id"]]
+    with store.connect() as connection:
+        connection.memorize([constant(Shade.DARK, nickname="odd/a"), constant(1, nickname="odd/b")]).wait()
+    readable = json.loads(run("remember", "--prefix", "odd/", "--json", code=1))["entries"]
+    assert [entry["value"] for entry in readable] == [1]
     assert "every entry" in run("forget", "--prefix", "", code=2)
     assert run("forget", "--prefix", "shell/") == "entries removed: 3\n"
     assert json.loads(run("remember", "--prefix", "shell/", "--json")) == {"entries": [], "count": 0}

@@ -1,5 +1,6 @@
 """`remember`, `forget` and `keys` with a prefix, in this process and over links."""
 
+import threading
 from contextlib import ExitStack
 
 import pytest
@@ -7,12 +8,13 @@ import pytest
 import laila
 from laila import constant, errors
 from laila.entries import versioned_operations
-from laila.pools import FilesystemPool, MemoryPool, SqlitePool, listing
+from laila.pools import FilesystemPool, MemoryPool, SqlitePool, listing, operations
 from laila.trust.authorities import credential
 from laila.trust.keyring import Role
 from tests.entries.prefix_conformance import Prefixes, fill
 from tests.peering.support import SECRET, node
 from tests.support.memories import memory_at
+from tests.support.waiting import wait_until
 
 
 class TestWays(Prefixes):
@@ -102,3 +104,34 @@ def test_a_policy_that_closes_waits_for_a_read_of_several_requests(grace, tmp_pa
         read = policy.remember(prefix="r/", pool=pool)
         policy.close(grace)
         assert read.data == list(range(50))
+
+
+@pytest.mark.parametrize("kind", ["memory", "sqlite"])
+@pytest.mark.parametrize("is_remote", [False, True])
+def test_a_write_does_not_overtake_a_removal_that_is_under_way(kind, is_remote, tmp_path, monkeypatch):
+    """A connection sends the write as soon as the removal has timed out."""
+    may_go_on = threading.Event()
+    forget = operations.forget
+
+    def slow_forget(*arguments, **options):
+        assert may_go_on.wait(20)
+        return forget(*arguments, **options)
+
+    monkeypatch.setattr(operations, "forget", slow_forget)
+    with ExitStack() as stack:
+        pool = stack.enter_context(MemoryPool() if kind == "memory" else SqlitePool(tmp_path / "pool"))
+        server = stack.enter_context(laila.Policy())
+        server.memory.extend(pool, pool_nickname="kept")
+        api = server
+        if is_remote:
+            listener = stack.enter_context(server.listen("127.0.0.1:0", secret=SECRET))
+            client = stack.enter_context(laila.Policy())
+            api = client.peers[client.add_peer(listener.address, SECRET)]
+        api.memorize(constant("old", nickname="a/1"), pool="kept/shop").wait()
+        removal = api.forget(prefix="a/", pool="kept/shop")
+        write = api.memorize(constant("new", nickname="a/1"), pool="kept/shop")
+        with pytest.raises(errors.DeadlineExceeded):
+            write.wait(0.3)
+        may_go_on.set()
+        assert (removal.data, api.remember("a/1", pool="kept/shop").data) == (1, "new")
+        wait_until(lambda: not server.memory.pool("kept/shop").is_queued, "calls run at once again")

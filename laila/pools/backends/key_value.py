@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import inspect
 import threading
 import weakref
 from abc import abstractmethod
+from annotationlib import Format, get_annotations
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from copy import deepcopy
@@ -59,7 +59,7 @@ class KeyValuePool(Pool):
         self.__lock = unlocked_in_child(threading.RLock())
         super().__init__(_KeyValueBackend(self, self.__lock), nickname)
         own = [cls for cls in type(self).__mro__ if cls not in KeyValuePool.__mro__]
-        for name in {name for cls in own for name in inspect.get_annotations(cls)}:
+        for name in {name for cls in own for name in get_annotations(cls, format=Format.STRING)}:
             declared: Any = getattr(type(self), name, None)
             if name in settings:
                 setattr(self, name, settings.pop(name))

@@ -5,6 +5,9 @@ from __future__ import annotations
 from collections.abc import Hashable, Sequence
 from dataclasses import dataclass, field
 
+ALL_KEYS = object()
+"""Takes the place of a key for a call that writes to entries which it does not name."""
+
 
 @dataclass(slots=True, eq=False)
 class Ordered:
@@ -24,14 +27,19 @@ class KeyOrder[Call: Ordered]:
     def enter(self, call: Call) -> bool:
         """Add a call; return whether it has to wait."""
         for key in call.keys:
-            before = self.last.get(key)
-            if before is not None and before is not call:
-                followers = before.followers
-                if not (followers and followers[-1] is call):  # an earlier call counts once, for all its keys
-                    followers.append(call)
-                    call.behind += 1
+            if key in self.last:
+                self.follow(call, key)
             self.last[key] = call
         return call.behind > 0
+
+    def follow(self, call: Call, key: Hashable) -> None:
+        """Have the newest call wait for the last one on a key, if there is one."""
+        before = self.last.get(key)
+        if before is not None and before is not call:
+            followers = before.followers
+            if not (followers and followers[-1] is call):  # an earlier call counts once, for all its keys
+                followers.append(call)
+                call.behind += 1
 
     def leave(self, call: Call) -> list[Call]:
         """Remove a call, and return the calls that are no longer blocked. Idempotent."""

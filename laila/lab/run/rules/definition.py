@@ -6,6 +6,7 @@ import inspect
 import itertools
 import math
 import secrets
+from annotationlib import Format
 from collections.abc import Callable, Mapping, Sequence
 from contextvars import ContextVar
 from dataclasses import dataclass, field
@@ -267,7 +268,7 @@ def _declare[F: Callable[..., Any]](declaration: Declaration, method: F) -> F:
     if inspect.isgeneratorfunction(method) or inspect.isasyncgenfunction(method):
         raise BadConfig(f"{name} is a generator, so its body would never run; remove the yield")
     try:
-        inspect.signature(method).bind(None, **declaration.arguments)
+        inspect.signature(method, annotation_format=Format.STRING).bind(None, **declaration.arguments)
     except TypeError as error:
         raise BadConfig(f"the parameters of {name} do not match its decorator: {error}") from None
     setattr(method, _DECLARATION, declaration)
