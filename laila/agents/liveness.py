@@ -301,7 +301,7 @@ class HeartbeatThread:
     def stop(self, timeout: float) -> None:
         """Stop sending heartbeats, and wait up to `timeout` seconds for one that is in progress."""
         self._stop.set()
-        if self._thread is not threading.current_thread():
+        if timeout and self._thread is not threading.current_thread():  # at exit, any `join` raises
             self._thread.join(timeout)
 
     def _run(self) -> None:

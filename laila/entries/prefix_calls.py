@@ -23,7 +23,7 @@ from laila.pools.ids import is_uuid
 from laila.pools.listing import EntryKey, check_prefix, listed_name, rows_from_wire
 from laila.system.memory.buffers import writable
 
-_BATCH = 1000
+VALUES_AT_ONCE = 1000
 _BATCH_BYTES = 8 << 20
 _BEYOND_EVERY_KEY = "\U0010ffff"
 
@@ -183,7 +183,7 @@ def _batches(page: Page) -> Iterator[tuple[dict[str, Any], list[str]]]:
         if type(summary) is EntrySummary:
             unread.append(key)
             size += summary.size or 0
-            if len(unread) == _BATCH or size >= _BATCH_BYTES:
+            if len(unread) == VALUES_AT_ONCE or size >= _BATCH_BYTES:
                 yield dict(page.items[start:end]), unread
                 start = end
                 unread = []

@@ -29,6 +29,7 @@ from laila.pools.backend import (
     TagListing,
     Usage,
     check_key,
+    keys_containing,
     remove_unchanged,
     require_open,
 )
@@ -122,7 +123,7 @@ class ApplicationBackend(Backend, BatchRemoving, Searchable, Shared):
 
     def keys_with(self, text: str) -> Iterable[str]:
         require_open(self)
-        return list(_own_keys(self._application, self._whole.keys_with(text)))
+        return list(_own_keys(self._application, keys_containing(self._whole, text)))
 
     def keys_named(self, prefix: str) -> Iterable[str]:
         require_open(self)

@@ -219,10 +219,6 @@ class Backend(ABC):
     def keys(self) -> list[str]:
         """Return all keys."""
 
-    def keys_with(self, text: str) -> Iterable[str]:
-        """Return at least the keys that contain a text. A database picks them out itself."""
-        return self.keys()
-
     @abstractmethod
     def measure(self, *, sizes: bool) -> Usage:
         """Count the records. Their size is needed only with `sizes`, since it may take much longer to find."""
@@ -294,6 +290,16 @@ class Searchable(ABC):
         None means that this backend has no index in the order of the names.
         """
         return None
+
+    def keys_with(self, text: str) -> Iterable[str] | None:
+        """Return the keys that contain a text, or None if this backend would have to fetch all keys for that."""
+        return None
+
+
+def keys_containing(backend: Backend, text: str) -> Iterable[str]:
+    """Return at least the keys that contain a text."""
+    found = backend.keys_with(text) if isinstance(backend, Searchable) else None
+    return backend.keys() if found is None else found
 
 
 class GroupCommitting(ABC):

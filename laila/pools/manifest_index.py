@@ -68,6 +68,7 @@ from laila.pools.backend import (
     Transaction,
     after_change,
     before_change,
+    keys_containing,
     may_have_run,
     remove_if,
     remove_unchanged,
@@ -696,7 +697,11 @@ def _present_lists(pool: Pool, ids: Sequence[str]) -> dict[str, list[str]]:
 
 def _lists(pool: Pool) -> dict[str, set[str]]:
     """Return the lists of all manifests, by key."""
-    keys = [key for key in pool.backend.keys_with(MEMBERS) if MEMBERS in key and selects(key, f"{MEMBERS}=")]
+    keys = [
+        key
+        for key in keys_containing(pool.backend, MEMBERS)
+        if MEMBERS in key and selects(key, f"{MEMBERS}=")
+    ]
     return {key: set(held) for key, held in _read_lists(pool, keys).items()}
 
 

@@ -6,15 +6,17 @@ import random
 import signal
 import sys
 import threading
+import time
 import uuid
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import pytest
 
 import laila
 from laila import constant
+from laila.net.transport.link import Link
 from laila.net.transport.tls import TlsStream
 from tests.support.effort import amount
 from tests.support.waiting import wait_until
@@ -270,3 +272,29 @@ def test_only_a_future_that_has_failed_has_a_finalizer(store):
         futures = [connection.exists("absent"), connection.remember("absent")]
         assert [future.exception is None for future in futures] == [True, False]
     assert not hasattr(futures[0], "__del__")
+
+
+def test_a_write_right_after_an_interrupted_send_is_not_left_in_doubt(store, monkeypatch):
+    """The I/O thread closes the torn link a moment later."""
+    interrupted = Link.interrupted
+    send = TlsStream.send
+
+    def close_late(link, error):
+        time.sleep(0.3)
+        interrupted(link, error)
+
+    def interrupt_once(stream, *arguments):
+        if threading.current_thread() is not threading.main_thread():
+            return send(stream, *arguments)
+        monkeypatch.setattr(TlsStream, "send", send)
+        raise TimeLimit
+
+    with store.connect() as connection:
+        connection.memorize(constant(0, nickname="torn")).wait()
+        monkeypatch.setattr(Link, "interrupted", close_late)
+        monkeypatch.setattr(TlsStream, "send", interrupt_once)
+        with suppress(TimeLimit):
+            connection.exists("other").wait()
+        monkeypatch.setattr(TlsStream, "send", send)
+        connection.memorize(constant(1, nickname="torn")).wait()
+        assert connection.remember("torn").data == 1

@@ -43,7 +43,7 @@ def test_a_removal_keeps_its_order_with_calls_that_nobody_waits_for(store):
 
 @pytest.mark.parametrize("write", ["prefix", "names", "memorize"])
 def test_later_writes_do_not_overtake_a_read_of_several_requests(store, write, monkeypatch):
-    monkeypatch.setattr("laila.entries.prefix_calls._BATCH", 2)
+    monkeypatch.setattr("laila.entries.prefix_calls.VALUES_AT_ONCE", 2)
     values = {f"inbox/{number}": os.urandom(70_000) for number in range(8)}
     with store.connect() as connection:
         connection.memorize([constant(value, nickname=name) for name, value in values.items()])
@@ -81,7 +81,7 @@ def test_a_listing_does_not_hold_up_the_writes_of_other_threads_and_tasks(store,
 
 
 def test_closing_waits_for_a_read_of_several_requests(store, monkeypatch):
-    monkeypatch.setattr("laila.entries.prefix_calls._BATCH", 2)
+    monkeypatch.setattr("laila.entries.prefix_calls.VALUES_AT_ONCE", 2)
     values = [os.urandom(70_000) for _ in range(8)]
     with store.connect() as connection:
         connection.memorize(

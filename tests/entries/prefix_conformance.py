@@ -22,7 +22,7 @@ class Prefixes:
         monkeypatch.setattr("laila.pools.prefixes.INDEXED_PAGE", 7)
         monkeypatch.setattr("laila.pools.prefixes.SCANNED_PAGE", 7)
         monkeypatch.setattr("laila.pools.prefixes._REMOVED_AT_ONCE", 3)
-        monkeypatch.setattr("laila.entries.prefix_calls._BATCH", 3)
+        monkeypatch.setattr("laila.entries.prefix_calls.VALUES_AT_ONCE", 3)
 
     @pytest.fixture
     def prefix(self):

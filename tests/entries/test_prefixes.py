@@ -97,7 +97,7 @@ def test_a_node_refuses_an_empty_prefix_too(monkeypatch, tmp_path):
 
 @pytest.mark.parametrize("grace", [None, 10.0])
 def test_a_policy_that_closes_waits_for_a_read_of_several_requests(grace, tmp_path, monkeypatch):
-    monkeypatch.setattr("laila.entries.prefix_calls._BATCH", 1)
+    monkeypatch.setattr("laila.entries.prefix_calls.VALUES_AT_ONCE", 1)
     policy = laila.Policy()
     with SqlitePool(tmp_path / "pool") as pool:
         policy.memorize([laila.constant(at, nickname=f"r/{at:02}") for at in range(50)], pool=pool).wait()
@@ -127,11 +127,11 @@ def test_a_write_does_not_overtake_a_removal_that_is_under_way(kind, is_remote, 
             listener = stack.enter_context(server.listen("127.0.0.1:0", secret=SECRET))
             client = stack.enter_context(laila.Policy())
             api = client.peers[client.add_peer(listener.address, SECRET)]
-        api.memorize(constant("old", nickname="a/1"), pool="kept/shop").wait()
-        removal = api.forget(prefix="a/", pool="kept/shop")
-        write = api.memorize(constant("new", nickname="a/1"), pool="kept/shop")
+        api.memorize(constant("old", nickname="a/1"), pool="kept").wait()
+        removal = api.forget(prefix="a/", pool="kept")
+        write = api.memorize(constant("new", nickname="a/1"), pool="kept")
         with pytest.raises(errors.DeadlineExceeded):
             write.wait(0.3)
         may_go_on.set()
-        assert (removal.data, api.remember("a/1", pool="kept/shop").data) == (1, "new")
-        wait_until(lambda: not server.memory.pool("kept/shop").is_queued, "calls run at once again")
+        assert (removal.data, api.remember("a/1", pool="kept").data) == (1, "new")
+        wait_until(lambda: not pool.is_queued, "calls run at once again")

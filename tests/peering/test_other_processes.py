@@ -22,7 +22,7 @@ from laila.pools import FilesystemPool, MemoryPool
 from tests.peering.support import SECRET, node
 from tests.support.children import in_child
 
-pytestmark = [pytest.mark.real, pytest.mark.filterwarnings("ignore:This process .* is multi-threaded")]
+pytestmark = pytest.mark.real
 FORKED = "this process was forked"
 
 

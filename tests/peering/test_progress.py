@@ -231,7 +231,6 @@ def test_a_task_of_a_stopped_loop_does_not_keep_the_line() -> None:
 
 
 @pytest.mark.usefixtures("short_delays")
-@pytest.mark.filterwarnings("ignore:This process .* is multi-threaded")
 def test_a_forked_child_shows_no_progress() -> None:
     if not (child := os.fork()):
         os._exit(progress.VISIBLE)

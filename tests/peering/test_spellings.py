@@ -515,7 +515,6 @@ def test_after_terminate_no_memory_takes_the_place_of_a_disk(
         assert laila.keys().data == []
 
 
-@pytest.mark.filterwarnings("ignore:This process .* is multi-threaded")
 def test_a_forked_child_is_told_why_it_has_no_peers(pair: Pair, caplog: pytest.LogCaptureFixture) -> None:
     here, _, peer = pair
     if not (child := os.fork()):

@@ -123,7 +123,7 @@ def test_a_forked_child_tells_no_failure_of_its_parents_calls() -> None:
     """Neither of those that failed before, nor of those whose answers the parent will get."""
     forks = (
         HOLDS
-        + "import warnings\nwarnings.filterwarnings('ignore', '.*multi-threaded')\n"  # since Python 3.12
+        + "import warnings\nwarnings.filterwarnings('ignore', '.*multi-threaded')\n"
         + "import os, sys\npid = os.fork()\nif pid: os.waitpid(pid, 0); held[0].exception; os._exit(0)\n"
     )
     with node("hub") as (_, port):

@@ -323,7 +323,7 @@ def _serve() -> list[str]:
                 for other in (*descriptors, *children, *(one for _, one in children.values())):
                     os.close(other)
                 return request[0]
-            children[_pidfd(pid)] = pid, report
+            children[pidfd_of(pid)] = pid, report
             for given in (*streams, connection_to_server):
                 os.close(given)
 
@@ -343,7 +343,7 @@ def _share(descriptor: int) -> None:
     fork_helpers()
 
 
-def _pidfd(pid: int) -> int:
+def pidfd_of(pid: int) -> int:
     if hasattr(os, "pidfd_open"):
         return os.pidfd_open(pid)
     # conda-forge's Python lacks the function. The system call has one number on all processors.

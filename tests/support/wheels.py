@@ -6,7 +6,6 @@ import json
 import shutil
 import subprocess
 import sys
-import venv
 import zipfile
 from collections.abc import Iterator
 from importlib import metadata
@@ -43,7 +42,8 @@ def with_requirements(name: str, extra: str = "") -> Iterator[str]:
 
 def install(wheel: Path, environment: Path, *extras: str) -> None:
     """Like `pip install 'WHEEL[EXTRAS]' pytest-xdist`, but the requirements and all bytecode are copied from here."""
-    venv.create(environment, symlinks=True)
+    # By its real path, since the links of pyenv lead through a home that other users cannot enter.
+    subprocess.run([Path(sys.executable).resolve(), "-m", "venv", "--without-pip", environment], check=True)
     (site,) = environment.glob("lib/python*/site-packages")
     with zipfile.ZipFile(wheel) as archive:
         archive.extractall(site)

@@ -185,7 +185,9 @@ def hook_into_unittest() -> None:
             return run_suite(runner, suite)
         tests = list(tests_in(suite))
         if lab.serve({test.id(): test for test in tests}, functools.partial(_run_alone, lab)):
-            return unittest.TestResult()
+            result = unittest.TestResult()
+            result.testsRun = 1  # with none, unittest exits with 5
+            return result
         return run_suite(runner, unittest.TestSuite([_reporting(lab, test) for test in tests]))
 
     unittest.TextTestRunner.run = run  # type: ignore[method-assign,assignment]

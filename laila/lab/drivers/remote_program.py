@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import io
 import zipfile
+from importlib import metadata
 from importlib.util import find_spec
 from pathlib import Path
 
@@ -21,6 +22,8 @@ def remote_program(*, relay: bool = False) -> bytes:
     files = {f"{parent}/__init__.py": b"" for parent in _PARENTS}
     for name in ("laila.lab.remote", "laila.system.json_lines", *(LIBRARIES if relay else ())):
         files |= _sources(name)
+    if relay:  # pamqp reads its version from there when it is imported
+        files["pamqp.dist-info/METADATA"] = f"Name: pamqp\nVersion: {metadata.version('pamqp')}\n".encode()
     files["__main__.py"] = files["laila/lab/remote/__main__.py"]
     buffer = io.BytesIO()
     with zipfile.ZipFile(buffer, "w", zipfile.ZIP_DEFLATED) as archive:

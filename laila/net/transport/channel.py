@@ -457,7 +457,8 @@ class Channel(ABC):
             self._reactor.call_soon(partial(self.on_error, error))
         except BaseException as error:
             # The signal may have come between encrypting and sending. Then the other side could not decrypt what
-            # follows.
+            # follows. Calls that are made until the link is closed stay unsent, and so can be repeated.
+            self._ended = True
             self._reactor.call_soon(partial(self.interrupted, error))
             raise
 

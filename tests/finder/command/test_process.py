@@ -11,6 +11,7 @@ import pytest
 
 from laila.lab.remote import proc, supervisor
 from laila.system.runtime.concurrency import wait_until
+from tests.support.forked import pidfd_of
 
 pytestmark = [pytest.mark.real, pytest.mark.linux]
 RUNNER = """
@@ -39,14 +40,16 @@ def test_only_a_keeper_outlives_the_lab(tmp_path, send, name):
     os.mkfifo(tmp_path / "pids")
     command = sys.executable, "-m", "laila.cli.main", "lab", "races", "--", sys.executable, "-Sc", RUNNER
     with subprocess.Popen(command, cwd=tmp_path, start_new_session=True) as lab:
-        keeper, *tests = (os.pidfd_open(int(pid)) for pid in (tmp_path / "pids").read_text().split())
+        pids = list(map(int, (tmp_path / "pids").read_text().split()))
+        keeper, *tests = map(pidfd_of, pids)
         try:
             assert wait_until(lambda: has_watchdog(lab.pid), 30), "it starts just after the command"
             send(lab.pid, signal.Signals[name])
             assert all(has_ended(process, 30) for process in tests)
             assert not has_ended(keeper, 0.1)
         finally:
-            for process in (keeper, *tests):
+            for pid, process in zip(pids, (keeper, *tests), strict=True):
                 with suppress(ProcessLookupError):
-                    signal.pidfd_send_signal(process, signal.SIGKILL)
+                    if not has_ended(process, 0):
+                        os.kill(pid, signal.SIGKILL)
                 os.close(process)

@@ -251,7 +251,7 @@ def test_a_call_that_hangs_is_one_unknown_operation_also_when_it_returns_later(t
     [
         (
             [sys.executable, "-S", "-c", "import nothing"],
-            r"did not start \(ModuleNotFoundError: .*'nothing'\)",
+            r"did not start \(ModuleNotFoundError: .*'nothing'.*\)",
         ),
         (["sh", "-c", "read hello; echo exec failed; cat"], "a line that is not an answer: .*exec failed"),
         (["no-such-program"], "cannot run 'no-such-program'"),

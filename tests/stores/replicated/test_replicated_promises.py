@@ -389,7 +389,6 @@ def test_a_pool_uses_the_active_policy(cluster: Cluster) -> None:
     assert (len(older.peers), len(active.peers) > 0) == (0, True)
 
 
-@pytest.mark.filterwarnings("ignore:This process .* is multi-threaded")
 def test_a_forked_child_opens_its_own_links(pool: ReplicatedPool) -> None:
     pool["k"] = "parent"
     in_child(lambda: pool.put("k", constant([pool["k"], "child"]).record))

@@ -122,8 +122,9 @@ def test_a_look_at_a_blank_store_may_overlap_its_first_write(tmp_path, monkeypat
         monkeypatch.undo()
         format_file.touch()
         assert birth.is_same_store(has_moved=False)
+        raise FileNotFoundError
 
-    monkeypatch.setattr(store_birth, "_written_at", overtaken)
+    monkeypatch.setattr("os.stat", overtaken)
     assert birth.is_same_store(has_moved=False)
     format_file.unlink()
     assert not birth.is_same_store(has_moved=False)
