@@ -56,6 +56,8 @@ def on_sigterm(action: Callable[[], float | None]) -> Iterator[None]:
         handler = _Handler(action)
         signal.signal(signal.SIGTERM, handler)
         try:
+            if signal.getsignal(signal.SIGURG) == signal.SIG_DFL:
+                signal.signal(signal.SIGURG, _wake)
             yield
         finally:
             try:
@@ -97,6 +99,12 @@ def _has_handler() -> bool:
 def _remove_handler() -> None:
     if _has_handler():
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
+    if signal.getsignal(signal.SIGURG) is _wake:
+        signal.signal(signal.SIGURG, signal.SIG_DFL)
+
+
+def _wake(*_: object) -> None:
+    """Do nothing. The keeper sends SIGURG only to end a system call, after which Python runs its pending handlers."""
 
 
 def _block() -> None:

@@ -123,6 +123,23 @@ cluster.memorize(laila.constant(2, nickname="last"))
         assert connection.remember("last").data == 2
 
 
+def test_a_sigterm_that_misses_the_main_threads_sleep_ends_the_worker(store, tmp_path):
+    text = """
+import signal, threading, time, laila
+def work(task):
+    threading.Timer(0.2, lambda: signal.pthread_kill(threading.get_ident(), signal.SIGTERM)).start()
+    time.sleep(90)
+    print("slept")
+began = time.monotonic()
+try:
+    laila.connect().agent().run(work, ["asleep"])
+finally:
+    assert time.monotonic() < began + 90
+"""
+    with start_program(store, text, tmp_path) as program:
+        assert (program.communicate(timeout=120), program.returncode) == (("", ""), 143)
+
+
 @pytest.mark.parametrize("taking", ["with lock:", "if lock.acquire():"])
 def test_a_worker_that_ends_on_sigterm_releases_the_locks_of_its_function(store, tmp_path, taking):
     text = f"""

@@ -24,6 +24,18 @@ _GRACE = 0.2
 """Seconds in which a function that SIGTERM has reached usually ends. Its worker then frees the task itself."""
 
 
+def _ends_within(events: int, seconds: float) -> bool:
+    """Return whether the worker reports the end of its function."""
+    import select
+
+    waiting = select.poll()
+    waiting.register(events, select.POLLIN)
+    while waiting.poll(seconds * 1000):
+        if os.read(events, 4096).startswith(_TASK):
+            return True
+    return False
+
+
 class Worker:
     """The process that has started the keeper. `stat_path` is its file in /proc, if there is one."""
 
@@ -46,8 +58,6 @@ class Worker:
 
     def follow_tasks(self, events: int) -> None:
         """Free the task whose function goes on after SIGTERM."""
-        import select
-
         task = b""
         while True:
             datagram = os.read(events, 4096)
@@ -55,14 +65,19 @@ class Worker:
                 task = datagram.removeprefix(_TASK)
             elif task:
                 with self.releasing:
-                    waiting = select.poll()
-                    waiting.register(events, select.POLLIN)
-                    while task and waiting.poll(_GRACE * 1000):
-                        if os.read(events, 4096).startswith(_TASK):
-                            task = b""
-                    if task:
-                        self._release(task.decode())
+                    if not _ends_within(events, _GRACE / 2):
+                        self._wake()
+                        if not _ends_within(events, _GRACE):
+                            self._release(task.decode())
                 task = b""
+
+    def _wake(self) -> None:
+        """End the worker's system call. One that began just after SIGTERM arrived keeps Python from handling that."""
+        import contextlib
+        import signal
+
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(int(self._pid), signal.SIGURG)
 
     def _release(self, task: str) -> None:
         import pickle
