@@ -262,15 +262,15 @@ class LeasedRequests:
         try:
             self._active.add(request)
             self._renewer.wake()
-            while (token := request.try_acquire(queue=deadline.timeout != 0)) is None:
+            while not self._service.closed:  # only after `add`, from when on `close` waits for this request
+                if (token := request.try_acquire(queue=deadline.timeout != 0)) is not None:
+                    request.token = token
+                    request.held = True
+                    self._renew_in_time(request.lease)
+                    return request
                 if deadline.expired or self._service.closed:
                     break
                 request.wait_for_turn(deadline)
-            else:
-                request.token = token
-                request.held = True
-                self._renew_in_time(request.lease)
-                return request
             if request.queued or request.in_doubt:
                 self.withdraw(request)
             else:

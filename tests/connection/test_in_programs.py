@@ -14,9 +14,11 @@ import pytest
 
 import laila
 from laila import constant
-from laila.errors import Closed, LimitExceeded, LockReentered, LockTimeout
+from laila.errors import Closed, LimitExceeded, LockReentered, LockTimeout, LockUnavailable
 from laila.locks import connect
 from laila.locks.base import MAX_ASYNC_WAITERS
+from laila.locks.lock_server import ActiveRequests
+from laila.locks.table_lock import TableHold
 from laila.replication.pool import ReplicatedBackend
 from tests.support.lossy_proxy import LossyProxy
 from tests.support.pauses import pause
@@ -128,13 +130,12 @@ def test_a_sigterm_that_misses_the_main_threads_sleep_ends_the_worker(store, tmp
 import signal, threading, time, laila
 def work(task):
     threading.Timer(0.2, lambda: signal.pthread_kill(threading.get_ident(), signal.SIGTERM)).start()
-    time.sleep(90)
-    print("slept")
+    time.sleep(30)
 began = time.monotonic()
 try:
     laila.connect().agent().run(work, ["asleep"])
 finally:
-    assert time.monotonic() < began + 90
+    assert time.monotonic() < began + 30
 """
     with start_program(store, text, tmp_path) as program:
         assert (program.communicate(timeout=120), program.returncode) == (("", ""), 143)
@@ -377,3 +378,20 @@ if ctypes.PyDLL(None).fork() == 0:
 sys.exit(os.wait()[1] != 0 or noticed != [])
 """
     subprocess.run([sys.executable, "-c", text], check=True, timeout=120)
+
+
+def test_a_lock_is_not_asked_for_once_its_service_has_closed(store, monkeypatch):
+    """Nothing would be left to release it."""
+    add = ActiveRequests.add
+    asked = []
+
+    def close_first(requests, request):
+        request.service.close()
+        add(requests, request)
+
+    with store.connect() as connection:
+        monkeypatch.setattr(ActiveRequests, "add", close_first)
+        monkeypatch.setattr(TableHold, "try_acquire", lambda *_, queue: asked.append(queue))
+        with pytest.raises(LockUnavailable, match="closed"):
+            connection.lock("closing").acquire(5)
+    assert asked == []

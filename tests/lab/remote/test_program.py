@@ -20,7 +20,8 @@ IMPORT_ALL = """
 import importlib, sys, zipfile
 sys.path.insert(0, sys.argv[1])
 for name in zipfile.ZipFile(sys.argv[1]).namelist():
-    importlib.import_module(name.removesuffix(".py").removesuffix("/__init__").replace("/", "."))
+    if name.endswith(".py"):
+        importlib.import_module(name.removesuffix(".py").removesuffix("/__init__").replace("/", "."))
 """
 
 
