@@ -274,27 +274,35 @@ def test_only_a_future_that_has_failed_has_a_finalizer(store):
     assert not hasattr(futures[0], "__del__")
 
 
+@pytest.mark.parametrize("store", ["node"], indirect=True)
 def test_a_write_right_after_an_interrupted_send_is_not_left_in_doubt(store, monkeypatch):
-    """The I/O thread closes the torn link a moment later."""
+    """The I/O thread closes the torn link a moment later. Until then the node could not decrypt what it sends."""
     interrupted = Link.interrupted
     send = TlsStream.send
+    torn = []
 
     def close_late(link, error):
         time.sleep(0.3)
         interrupted(link, error)
 
-    def interrupt_once(stream, *arguments):
-        if threading.current_thread() is not threading.main_thread():
-            return send(stream, *arguments)
-        monkeypatch.setattr(TlsStream, "send", send)
-        raise TimeLimit
+    def tear_once(stream, session=None):
+        if stream in torn:
+            session.output()
+            return True
+        if not torn and threading.current_thread() is threading.main_thread():
+            torn.append(stream)
+            raise TimeLimit
+        return send(stream, session)
+
+    def is_torn():
+        with suppress(TimeLimit):
+            connection.exists("other").wait()
+        return torn
 
     with store.connect() as connection:
         connection.memorize(constant(0, nickname="torn")).wait()
         monkeypatch.setattr(Link, "interrupted", close_late)
-        monkeypatch.setattr(TlsStream, "send", interrupt_once)
-        with suppress(TimeLimit):
-            connection.exists("other").wait()
-        monkeypatch.setattr(TlsStream, "send", send)
+        monkeypatch.setattr(TlsStream, "send", tear_once)
+        wait_until(is_torn, "a call that its caller sends")
         connection.memorize(constant(1, nickname="torn")).wait()
         assert connection.remember("torn").data == 1
