@@ -189,7 +189,7 @@ def test_every_call_is_measured(work: str, tmp_path: Path, monkeypatch: pytest.M
     monkeypatch.setattr(environments, "python", lambda environment: sys.executable)
     monkeypatch.delenv("XDG_STATE_HOME", raising=False)
     numbers = call_group.do(replace(plan(tmp_path), seconds=0.0, rows=("small",)), (work,), "laila")
-    assert list(numbers) == [f"{work}.{call}.small" for call in call_sizes.CALLS], numbers
+    assert set(numbers) == {f"{work}.{call}.small" for call in call_sizes.CALLS}, numbers
 
 
 @pytest.mark.real

@@ -201,17 +201,20 @@ class PostgresBackend(ServerBackend, BatchRemoving, Searchable, Tagged, TagListi
         def store(session: PostgresSession) -> bool:
             upload = _Upload(session, self.timeout)
             written: list[tuple[_Row, memoryview]] = []
+            has_written = False
             for row in rows:
                 rest = row.content[upload.chunk :]
-                if upload.send(
-                    change.format("true"), self.name, row.id, *row.values(upload.chunk), *expected
-                ):
+                values = self.name, row.id, *row.values(upload.chunk), *expected
+                may_be_unchunked = change == sql.INSERT_OR_REPLACE and len(rows) > 1 and not rest
+                if may_be_unchunked and upload.send(sql.INSERT_OR_REPLACE_UNCHUNKED.format("true"), *values):
+                    has_written = True  # and there are no chunks to drop, which saves a statement
+                elif upload.send(change.format("true"), *values):
                     written.append((row, rest))
             for row, _ in () if change == sql.INSERT_OR_KEEP else written:  # a new row has no chunks
                 session.execute(sql.DROP_CHUNKS, self.name, row.id, cached=True)
             for row, rest in written:
                 upload.add_chunks(self.name, row.id, rest)
-            return bool(written)
+            return has_written or bool(written)
 
         return self._change(doing, store, [row.id for row in rows])
 

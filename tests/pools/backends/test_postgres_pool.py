@@ -97,6 +97,9 @@ def test_chunks_go_with_their_rows(server: PostgresServer, raw: psycopg.Connecti
         assert chunks() == 7
         pool.put("a", record(b"small"))
         assert chunks() == 5
+        pool.put("c", record(bytes(5500)))
+        pool.put_many([("a", record(b"other")), ("c", record(b"small"))])
+        assert (chunks(), content(pool.get("c"))) == (5, content(record(b"small")))
         assert pool.delete("a")
         assert content(pool.get("b")) == content(record(bytes(5500)))
         pool.empty()

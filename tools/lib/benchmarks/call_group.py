@@ -47,7 +47,8 @@ class Row(NamedTuple):
 def sizes_of(plan: Plan, work: str) -> dict[str, int]:
     """Return the rows that a workload has in this run, with their sizes."""
     sizes = draw(plan.seed)
-    rows = EVERYDAY if work == "everyday" else sizes
+    # A backup copies all that earlier rows have stored, so it comes first.
+    rows = EVERYDAY if work == "everyday" else sorted(sizes, key=lambda row: "backup" not in row)
     return {row: sizes[row] for row in rows if not plan.rows or {row, *row.split(".")} & set(plan.rows)}
 
 
