@@ -9,14 +9,14 @@ import re
 import sys
 import time
 from collections.abc import Callable, Iterable, Sequence
-from pathlib import Path
 from typing import TYPE_CHECKING, Any
+lazy from pathlib import Path
 
 from laila.errors import BadConfig, BadValue
-from laila.node.settings import ListenAddress
 from laila.system.closable import Closable
 from laila.system.display.formatting import plain, size, span
-from laila.system.display.progress import TerminalLine, on_terminal
+from laila.system.host_port import ListenAddress
+lazy from laila.system.display.progress import TerminalLine, on_terminal
 
 if TYPE_CHECKING:
     from laila.artifacts import TrustSet

@@ -14,8 +14,8 @@ from typing import Any
 from laila.cli.command import command, option, timeout_option
 from laila.cli.output import address_of, print_result, show
 from laila.errors import BadConfig, DeadlineExceeded, LailaError, ProtocolError, Unreachable
-from laila.node.settings import ListenAddress
 from laila.system.display.formatting import plain, size, span, table
+from laila.system.host_port import ListenAddress
 
 MAX_RESPONSE = 16 << 20
 """Largest answer in bytes; a larger one raises ProtocolError."""
@@ -157,7 +157,7 @@ def _link_row(link: dict[str, Any], now: float) -> list[str]:
     ]
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class HttpResponse:
     """The status code and the body of an answer."""
 

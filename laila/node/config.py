@@ -25,11 +25,12 @@ from laila.node.pools import POOL_KINDS, PoolConfig
 from laila.node.pools import pools as read_pools
 from laila.node.replicas import ReplicaConfig, check_pools
 from laila.node.replicas import replicas as read_replicas
-from laila.node.settings import InvalidSetting, ListenAddress, PeerSource, nearest
+from laila.node.settings import InvalidSetting, PeerSource, nearest
 from laila.peering.access_rules import PEER_LIST, RELAY, SERVICE_PREFIX, AccessRules
 from laila.pools.pool_registry import ALPHA
 from laila.system.files.paths import local_path
 from laila.system.files.text_files import read_text
+from laila.system.host_port import ListenAddress
 from laila.system.tables import parse_toml
 from laila.system.variables import refuse_misspelled
 from laila.trust.identity import state_home

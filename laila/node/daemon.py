@@ -32,7 +32,6 @@ from laila.node.preflight import attribute_errors
 from laila.node.replicas import ServedReplica
 from laila.node.secrets import NodeSecrets
 from laila.node.server_monitor import SERVER_PROBE_TIMEOUT, ServerMonitor
-from laila.node.settings import ListenAddress
 from laila.node.spools import add_spools
 from laila.node.status import NodeStatus, routes, write_problem
 from laila.node.stopping import StopGuard
@@ -42,6 +41,7 @@ from laila.pools.schemes import SERVER_KINDS
 from laila.system import startup
 from laila.system.files.durable_files import make_directory, try_flock
 from laila.system.files.privacy import NewPlaces
+from laila.system.host_port import ListenAddress
 from laila.system.open_files import raise_file_limit
 from laila.version import full_version
 

@@ -15,7 +15,8 @@ from typing import Any
 
 from laila.errors import AuthenticationFailed
 from laila.net.dialer import Dialer, DialerState
-from laila.node.settings import ListenAddress, PeerSource
+from laila.node.settings import PeerSource
+from laila.system.host_port import ListenAddress
 
 log = logging.getLogger("laila.node.discovery")
 

@@ -15,7 +15,6 @@ from typing import TYPE_CHECKING, Any
 from laila.errors import BadConfig
 from laila.net.limits import memory
 from laila.node.settings import (
-    ListenAddress,
     alternatives,
     checked_name,
     distinct,
@@ -32,6 +31,7 @@ from laila.replication.addresses import DEFAULT_STORE, SCHEME, NodesAddress, is_
 from laila.servers.server_address import has_password
 from laila.system import units
 from laila.system.files.text_files import read_text
+from laila.system.host_port import ListenAddress
 from laila.trust.secret import MAX_FILE_BYTES, require_private
 
 if TYPE_CHECKING:

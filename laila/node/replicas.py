@@ -22,10 +22,11 @@ from typing import TYPE_CHECKING, Any
 from laila.errors import BadConfig, LailaError, UnknownService
 from laila.net.callers import REPLICA_SERVICE
 from laila.node.pools import PoolConfig
-from laila.node.settings import ListenAddress, checked_name, distinct, kind_of, named, path
+from laila.node.settings import checked_name, distinct, kind_of, named, path
 from laila.replication import timeouts
 from laila.replication.addresses import OWN, node_address
 from laila.replication.states import BEHIND, BLANK, OK, REBUILDING, UNREACHABLE
+from laila.system.host_port import ListenAddress
 from laila.trust.keyring import Keyring
 
 if TYPE_CHECKING:

@@ -23,9 +23,9 @@ from pathlib import Path
 from laila.errors import BadConfig, LailaError, Unreachable
 from laila.net.transport.tcp import UNRESOLVED
 from laila.node.replicas import ServedReplica
-from laila.node.settings import ListenAddress
 from laila.replication.addresses import node_address
 from laila.replication.raft.messages import MAX_MEMBERS, Membership, membership_from_wire
+from laila.system.host_port import ListenAddress
 
 log = logging.getLogger("laila.node.scaling")
 

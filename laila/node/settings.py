@@ -21,7 +21,7 @@ from laila.errors import BadConfig
 from laila.net.limits import GIB, MIB, Limits, memory
 from laila.system import units
 from laila.system.files.paths import expanded, local_path
-from laila.system.host_port import WILDCARDS, format_address, split_address
+from laila.system.host_port import ListenAddress
 
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
 _SIZE_LIMITS = ("max_body", "body_budget", "outbox")
@@ -43,39 +43,6 @@ def within(key: str) -> Iterator[None]:
     except BadConfig as error:
         inner = error.path if isinstance(error, InvalidSetting) else ()
         raise InvalidSetting(str(error), (key, *inner)) from error
-
-
-@dataclass(frozen=True, slots=True)
-class ListenAddress:
-    """A host and a port; port 0 lets the system choose. `str(address)` is in the form that `parse` accepts."""
-
-    host: str
-    port: int
-
-    @classmethod
-    def parse(cls, text: str, *, example: str, any_port: bool = False) -> ListenAddress:
-        """Read `HOST:PORT`; port 0 only with `any_port`. Raises BadConfig with an example."""
-        text = text.strip()
-        if text.count(":") > 1 and not (text.startswith("[") and "]:" in text):
-            raise BadConfig(f"{text!r} is ambiguous; write an IPv6 address in brackets, like '[::1]:7400'")
-        host, port = split_address(text, example, any_port=any_port)
-        if any(c.isspace() or not c.isprintable() or c in "/,;@" for c in host):
-            raise BadConfig(
-                f"{host!r} is not a valid host; expected a host name, an IPv4 or an [IPv6] address"
-            )
-        return cls(host, port)
-
-    def reachable(self) -> ListenAddress:
-        """The address for programs on the same machine: loopback instead of a wildcard."""
-        return ListenAddress(WILDCARDS.get(self.host, self.host), self.port)
-
-    @property
-    def wildcard(self) -> bool:
-        """Whether this is a wildcard for every address of the machine."""
-        return self.host in WILDCARDS
-
-    def __str__(self) -> str:
-        return format_address(self.host, self.port)
 
 
 @dataclass(frozen=True, slots=True)

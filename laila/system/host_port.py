@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
+
 from laila.errors import BadConfig
 
 WILDCARDS = {"0.0.0.0": "127.0.0.1", "::": "::1"}  # noqa: S104 -- mapped away from, never bound here
@@ -32,3 +34,36 @@ def split_address(text: str, example: str = "node2:7400", *, any_port: bool = Fa
 def format_address(host: str, port: int) -> str:
     """Format a host and a port in the form that `split_address` parses."""
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+
+
+@dataclass(frozen=True)
+class ListenAddress:
+    """A host and a port; port 0 lets the system choose. `str(address)` is in the form that `parse` accepts."""
+
+    host: str
+    port: int
+
+    @classmethod
+    def parse(cls, text: str, *, example: str, any_port: bool = False) -> ListenAddress:
+        """Read `HOST:PORT`; port 0 only with `any_port`. Raises BadConfig with an example."""
+        text = text.strip()
+        if text.count(":") > 1 and not (text.startswith("[") and "]:" in text):
+            raise BadConfig(f"{text!r} is ambiguous; write an IPv6 address in brackets, like '[::1]:7400'")
+        host, port = split_address(text, example, any_port=any_port)
+        if any(c.isspace() or not c.isprintable() or c in "/,;@" for c in host):
+            raise BadConfig(
+                f"{host!r} is not a valid host; expected a host name, an IPv4 or an [IPv6] address"
+            )
+        return cls(host, port)
+
+    def reachable(self) -> ListenAddress:
+        """The address for programs on the same machine: loopback instead of a wildcard."""
+        return ListenAddress(WILDCARDS.get(self.host, self.host), self.port)
+
+    @property
+    def wildcard(self) -> bool:
+        """Whether this is a wildcard for every address of the machine."""
+        return self.host in WILDCARDS
+
+    def __str__(self) -> str:
+        return format_address(self.host, self.port)

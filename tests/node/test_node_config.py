@@ -13,8 +13,9 @@ import pytest
 from laila.errors import BadConfig
 from laila.node.config import KEYS, NodeConfig, load
 from laila.node.pools import PoolConfig
-from laila.node.settings import ListenAddress, PeerSource, default_limits
+from laila.node.settings import PeerSource, default_limits
 from laila.system import variables
+from laila.system.host_port import ListenAddress
 
 ROOT = Path(__file__).resolve().parents[2]
 SECRET = {"LAILA_SECRET_FILE": "/keys/secret"}

@@ -15,7 +15,7 @@ import pytest
 from laila.cli.status import get
 from laila.errors import BadConfig
 from laila.node.http import HttpLimits, HttpServer, Response, Route
-from laila.node.settings import ListenAddress
+from laila.system.host_port import ListenAddress
 from tests.support.waiting import wait_until
 
 LIMITS = HttpLimits(

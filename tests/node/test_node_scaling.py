@@ -18,10 +18,10 @@ from laila.errors import BadConfig, Unreachable
 from laila.node import daemon, scaling, stopping
 from laila.node.config import load
 from laila.node.replicas import ServedReplica
-from laila.node.settings import ListenAddress
 from laila.replication.links import Call
 from laila.replication.raft.leader import Leader
 from laila.replication.raft.messages import Membership
+from laila.system.host_port import ListenAddress
 from tests.node.replicated_nodes import content, text
 from tests.support.ports import free_port
 from tests.support.running_nodes import Nodes

@@ -11,10 +11,10 @@ from typing import Any
 import pytest
 
 from laila.cli.status import get
-from laila.node.settings import ListenAddress
 from laila.node.status import NodeStatus
 from laila.node.stopping import MemberReport, StopGuard, StopVerdict, judge
 from laila.replication.raft.messages import MemberInfo
+from laila.system.host_port import ListenAddress
 from laila.trust.secret import new_secret
 from tests.node.replicated_nodes import configure, leader_first, replica_of, start
 from tests.support.effort import amount

@@ -24,8 +24,8 @@ from laila.lab.drivers.base import Driver, NodeState, unsupported_reason
 from laila.lab.drivers.capabilities import Pausing, Pods
 from laila.lab.drivers.process_id import ProcessId
 from laila.lab.run import persistent_labs
-from laila.node.settings import ListenAddress
 from laila.promises.builtin_topologies import replicated
+from laila.system.host_port import ListenAddress
 from tests.support.fault_holder import is_ready
 from tests.support.labs import secret_file
 from tests.support.waiting import wait_until

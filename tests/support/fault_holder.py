@@ -27,7 +27,7 @@ from laila.lab.faults import fault_journal
 from laila.lab.faults.base import Fault, FaultContext
 from laila.lab.faults.schedule import FaultSpec
 from laila.lab.run import persistent_labs
-from laila.node.settings import ListenAddress
+from laila.system.host_port import ListenAddress
 from laila.system.runtime.concurrency import wait_until
 from tests.support.tiny_labs import shorten_waits
 

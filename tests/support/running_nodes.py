@@ -13,7 +13,7 @@ from typing import Any
 
 from laila.cli.status import HttpResponse, get
 from laila.errors import LailaError
-from laila.node.settings import ListenAddress
+from laila.system.host_port import ListenAddress
 from laila.trust.secret import new_secret
 from tests.support import forked
 from tests.support.pauses import pause

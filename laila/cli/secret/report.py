@@ -13,7 +13,7 @@ from typing import Any
 
 from laila.cli.status import get
 from laila.errors import BadConfig, ProtocolError
-from laila.node.settings import ListenAddress
+from laila.system.host_port import ListenAddress
 from laila.trust.keyring import ReloadingKeyring, file_versions
 
 SecretReport = dict[str, Any]
