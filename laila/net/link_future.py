@@ -50,7 +50,9 @@ def log_unread_failures() -> None:
         future = reference()
         if future is not None and future._error is not None and not future._observed:
             future._observed = True
-            by_type.setdefault(type(future._error), []).append(future)
+            # Only laila holds the future of a wait, in a daemon thread that has not yet woken up to read it.
+            if not getattr(future, "long_poll", False):
+                by_type.setdefault(type(future._error), []).append(future)
     for first, *others in by_type.values():
         assert first._error is not None
         _log_failure(first.what, first._error, len(others))

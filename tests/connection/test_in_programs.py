@@ -14,11 +14,14 @@ import pytest
 
 import laila
 from laila import constant
+from laila.entries.versioned_calls import VersionedFuture
+from laila.entries.versioned_operations import READ, WAIT, VersionedRequest
 from laila.errors import Closed, LimitExceeded, LockReentered, LockTimeout, LockUnavailable
 from laila.locks import connect
 from laila.locks.base import MAX_ASYNC_WAITERS
 from laila.locks.lock_server import ActiveRequests
 from laila.locks.table_lock import TableHold
+from laila.net.link_future import log_unread_failures
 from laila.replication.pool import ReplicatedBackend
 from tests.support.lossy_proxy import LossyProxy
 from tests.support.pauses import pause
@@ -123,6 +126,15 @@ cluster.memorize(laila.constant(2, nickname="last"))
         assert (program.communicate(timeout=120), program.returncode) == (("", ""), 0)
     with store.connect() as connection:
         assert connection.remember("last").data == 2
+
+
+def test_a_wait_that_the_exit_has_ended_is_no_unread_failure(caplog):
+    wait, read = (VersionedFuture(VersionedRequest(do, do, None)) for do in (WAIT, READ))
+    wait.reject(Closed("the wait was ended"))
+    log_unread_failures()
+    read.reject(Closed("the read was ended"))
+    log_unread_failures()
+    assert ("the wait was ended" in caplog.text, "the read was ended" in caplog.text) == (False, True)
 
 
 def test_a_sigterm_that_misses_the_main_threads_sleep_ends_the_worker(store, tmp_path):
