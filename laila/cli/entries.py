@@ -325,6 +325,7 @@ def _remember_prefix(arguments: argparse.Namespace) -> None:
 
     if arguments.id or arguments.nickname or arguments.bytes:
         raise BadConfig("--prefix prints several entries; leave out the id, --nickname and --bytes")
+    opening = '{"entries": ['
     count = 0
     unreadable = 0
 
@@ -342,18 +343,17 @@ def _remember_prefix(arguments: argparse.Namespace) -> None:
                 continue
             if arguments.json:
                 entry = {"id": key, "nickname": nickname, "value": plain(value), "type": type(value).__name__}
-                sys.stdout.write((", " if count else "") + json.dumps(entry))
+                sys.stdout.write((", " if count else opening) + json.dumps(entry))
             else:
                 print(name, json.dumps(plain(value)), sep="\t")
             count += 1
 
     request = prefix_calls.first_request(arguments.prefix, None, None, values=True)
-    with values_on_disk(), _peer(arguments) as peer, contextlib.ExitStack() as stack:
-        if arguments.json:
-            sys.stdout.write('{"entries": [')
-            stack.callback(lambda: print(f'], "count": {count}}}'))
+    with values_on_disk(), _peer(arguments) as peer:
         for call in prefix_calls.reading(prefix_calls.Source(peer, arguments.pool), request, print_entries):
             _await(call, arguments.timeout)
+    if arguments.json:  # not after a failed read, whose output must not look like a whole list
+        print(f'{"" if count else opening}], "count": {count}}}')
     if unreadable:
         raise UnsupportedType(
             f"entries left out: {unreadable}; read them in a program that has their classes"

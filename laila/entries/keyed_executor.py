@@ -2,8 +2,8 @@
 
 Calls of one source on the same key run in the order in which they arrived, and one on `ALL_KEYS` keeps its order with
 each of them. All others run in parallel. When no further thread can be started, the existing workers run all calls.
-A call that has to wait for anything but its pool raises Postponed: it is run again in a
-thread that may wait, keeps its place in the order, and blocks no worker.
+A call that has to wait for anything but its pool raises Postponed: it is run again in a thread that may wait, keeps its
+place in the order, and blocks no worker.
 
 Each pool has its own workers, so the calls that wait for one pool do not delay those on another.
 
