@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import json
 import os
+import shlex
 import stat
 import subprocess
 import sys
 import tomllib
+from importlib import metadata
 from pathlib import Path
 
 import pytest
@@ -204,6 +206,62 @@ def test_an_interrupted_call_can_be_repeated(tmp_path: Path) -> None:
 
 
 @pytest.mark.real
+@pytest.mark.container
+@pytest.mark.parametrize("own", [{}, {"compose.yaml": "services:\n  app:\n    image: mine\n"}])
+def test_a_cluster_without_the_example(
+    own: dict[str, str], tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    for name, text in own.items():
+        (tmp_path / name).write_text(text)
+    assert main(["init", "--no-example", str(tmp_path)]) == 0
+    assert capsys.readouterr().out.endswith("  laila lab check lab.toml\n")
+    assert [name for name, content in contents(tmp_path).items() if b"ticket" in content.lower()] == []
+    topology = topologies.load(str(tmp_path / "lab.toml"))
+    assert set(topology.names) == {"node1", "node2", "node3", *(["app"] if own else [])}
+
+
+def test_a_chart_without_the_example(tmp_path: Path) -> None:
+    assert main(["init", "--no-example", "--kubernetes", str(tmp_path)]) == 0
+    assert [name for name, content in contents(tmp_path).items() if b"ticket" in content.lower()] == []
+    settings = tomllib.loads((tmp_path / "lab.toml").read_text())["kubernetes"]
+    assert "kustomize" not in settings
+    assert (tmp_path / settings["chart"] / "Chart.yaml").exists()
+
+
+@pytest.mark.parametrize(
+    ("installed", "written", "needs_access"),
+    [
+        ("https://example.org/laila.git", "https://example.org/laila.git", False),
+        ("https://ann:hunter2@example.org:8443/laila", "https://example.org:8443/laila", True),
+        ("https://hunter2@example.org/laila", "https://example.org/laila", True),
+        ("https://example.org/laila?private_token=hunter2", "https://example.org/laila", True),
+        ("ssh://git:hunter2@example.org/laila", "ssh://git@example.org/laila", True),
+        ("file:///it's ${{ x }}", "file:///it%27s%20%24%7B%7B%20x%20%7D%7D", True),
+    ],
+)
+def test_after_an_installation_from_git_the_ci_job_installs_that_commit(
+    installed: str,
+    written: str,
+    needs_access: bool,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    record = {"url": installed, "vcs_info": {"vcs": "git", "commit_id": "0a1b"}, "subdirectory": "kit"}
+    (tmp_path / "direct_url.json").write_text(json.dumps(record))
+    monkeypatch.setattr(metadata, "distribution", lambda _: metadata.PathDistribution(tmp_path))
+    for _ in range(2):
+        assert main(["init", str(tmp_path / "shop")]) == 0
+    job = yaml.safe_load((tmp_path / "shop/.github/workflows/laila.yml").read_text())["jobs"]["lab"]
+    requirement = f"laila-kit[lab] @ git+{written}@0a1b#subdirectory=kit"
+    assert shlex.split(job["steps"][2]["run"]) == ["pip", "install", requirement, "pytest"]
+    output = capsys.readouterr().out
+    assert ("give it access" in output) == needs_access
+    assert "wheel" not in output
+    assert b"hunter2" not in b"".join([output.encode(), *contents(tmp_path / "shop").values()])
+
+
+@pytest.mark.real
 def test_git_ignores_exactly_the_secrets_and_the_ci_jobs_match_their_schema(tmp_path: Path) -> None:
     def output(*argv: str | Path) -> str:
         return subprocess.run(
@@ -211,7 +269,7 @@ def test_git_ignores_exactly_the_secrets_and_the_ci_jobs_match_their_schema(tmp_
         ).stdout
 
     main(["init", str(tmp_path / "a")])
-    main(["init", "--kubernetes", str(tmp_path / "b")])
+    main(["init", "--kubernetes", "--no-example", str(tmp_path / "b")])
     (tmp_path / ".gitignore").write_text("*.whl")
     (tmp_path / "a/laila-cluster/laila.whl").touch()
     output("git", "init")

@@ -14,7 +14,7 @@ from importlib.util import find_spec
 from pathlib import Path
 
 from laila.cli.command import command, option
-from laila.cli.init import folder, ignore_files, project
+from laila.cli.init import folder, ignore_files, installation, project
 from laila.cli.output import print_result
 from laila.errors import BadConfig
 from laila.system.display.formatting import plain
@@ -26,14 +26,18 @@ service under faults, and a CI job. Nothing is asked, and no file is overwritten
 file of Docker or Podman that lacks it gets a line that keeps the secret out of your images.
 
 If the folder has a compose file, laila is added beside it, in compose.laila.yaml. In a project that
-this command has written, such as a new clone, it only creates the missing secret and credentials."""
+this command has written, such as a new clone, it only creates the missing secret and credentials.
+
+The CI job installs laila as it was installed here: from the same commit of a Git repository, or
+else from a copy of its wheel."""
 
 
 @command(
     _DESCRIPTION,
-    "examples:\n  laila init && pytest\n  laila init --kubernetes shop",
+    "examples:\n  laila init && pytest\n  laila init --no-example\n  laila init --kubernetes shop",
     option("[DIRECTORY]=.", "the project's folder, which is created if necessary (default: the current one)"),
     option("--kubernetes", "use the Helm chart and manifests instead of Docker Compose"),
+    option("--no-example", "add only the cluster and its check, without the example service and its test"),
     json='print {"directory": "…", "created": ["…"], "changed": ["…"], "notes": ["…"], "next": ["…"]}',
 )
 def init(arguments: argparse.Namespace) -> None:
@@ -44,7 +48,8 @@ def init(arguments: argparse.Namespace) -> None:
         if arguments.kubernetes and existing is project.COMPOSE:
             raise BadConfig(f"{directory} already has a project for Compose; choose another folder")
         platform = existing or requested
-        created = [] if existing else folder.write_files(directory, project.files(directory, platform))
+        files = {} if existing else project.files(directory, platform, example=not arguments.no_example)
+        created = folder.write_files(directory, files)
         changed = [
             os.path.relpath(file, directory.resolve()) for file in ignore_files.exclude_secrets(directory)
         ]
@@ -69,8 +74,18 @@ def _notes(directory: Path, created: list[str]) -> Iterator[str]:
             f"A service that mounts this folder (.:/app) can read {project.SECRET}, and fails the check; "
             f"hide it with `tmpfs: [/app/{project.CLUSTER}]`."
         )
-    if not any((directory / project.CLUSTER).glob("*.whl")):
+    repository = installation.repository()
+    if project.WORKFLOW in created and repository is not None and not repository.is_public:
+        yield f"The CI job installs laila from {repository.url}; give it access there. No login was written."
+    if _needs_wheel(directory):
         yield f"The CI job installs laila from {project.WHEEL}; copy the wheel there."
+
+
+def _needs_wheel(directory: Path) -> bool:
+    workflow = directory / project.WORKFLOW
+    if not workflow.is_file() or any((directory / project.CLUSTER).glob("*.whl")):
+        return False
+    return project.WHEEL.encode() in workflow.read_bytes()
 
 
 def _next_commands(directory: Path, platform: project.Platform) -> Iterator[str]:
@@ -80,7 +95,10 @@ def _next_commands(directory: Path, platform: project.Platform) -> Iterator[str]
     if not all(map(find_spec, platform.modules)):
         yield f"pip install 'laila-kit[{platform.extras}]' pytest"
     yield from platform.load_images
-    yield "pytest test_tickets.py"
+    if (directory / project.EXAMPLE_TEST).exists():
+        yield f"pytest {project.EXAMPLE_TEST}"
+    else:
+        yield "laila lab check lab.toml"
 
 
 def _lines(created: list[str], changed: list[str], notes: list[str], commands: list[str]) -> Iterator[str]:

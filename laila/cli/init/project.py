@@ -8,20 +8,20 @@ import re
 import shlex
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from importlib import metadata
 from pathlib import Path
-from urllib.parse import unquote, urlsplit
 
+from laila.cli.init import installation
 from laila.errors import BadConfig
 from laila.lab.topology.image_recipe import TAG
 from laila.system.files import shipped
 from laila.system.files.text_files import decode
-from laila.version import VERSION
 
 CLUSTER = "laila-cluster"
 """The folder of the nodes, their secret and the credentials."""
 CHART_COPY = f"{CLUSTER}/chart"
-WHEEL = f"{CLUSTER}/laila_kit-{VERSION}-py3-none-any.whl"
+WHEEL = f"{CLUSTER}/{installation.WHEEL_NAME}"
+WORKFLOW = ".github/workflows/laila.yml"
+EXAMPLE_TEST = "test_tickets.py"
 SECRET = f"{CLUSTER}/secret.txt"
 CREDENTIALS = {role: f"{CLUSTER}/{role}-credential.txt" for role in ("read", "write")}
 ADDED_COMPOSE_FILE = "compose.laila.yaml"
@@ -37,6 +37,8 @@ IGNORE_FILE = f"{CLUSTER}/.gitignore"
 _TEMPLATES = Path(__file__).with_name("templates")
 _IMAGE = f"laila-node:{TAG}"
 _DOCKERFILE = "tickets.Dockerfile"
+_WITH_EXAMPLE = "@+@"
+_WITHOUT_EXAMPLE = "@-@"
 _NAMED_FILE = re.compile(r"[\w./-]+\.ya?ml\b")
 _NODES_HEADER = """\
 # laila's three nodes, each with a replica of the pool `cluster` on a volume of its own.
@@ -84,7 +86,7 @@ def platform_of(directory: Path) -> Platform | None:
     return KUBERNETES if (directory / CHART_COPY).exists() else COMPOSE
 
 
-def files(directory: Path, platform: Platform) -> dict[str, bytes]:
+def files(directory: Path, platform: Platform, *, example: bool = True) -> dict[str, bytes]:
     """Return the files for a folder, except for the secrets, in the order in which to write them. Raises BadConfig."""
     if not shipped.CHART.is_dir():
         raise BadConfig(
@@ -93,14 +95,16 @@ def files(directory: Path, platform: Platform) -> dict[str, bytes]:
     values = {
         "IMAGE": _IMAGE,
         "TAG": TAG,
-        "WHEEL": WHEEL,
-        "EXTRAS": platform.extras,
+        "EXAMPLE": "yes" if example else "",
+        "NAME": "tickets" if example else "cluster",
+        **_installation(platform),
         "TOPOLOGY": "lab.toml",
         "TOPOLOGY_COMMENT": "every service in it is one of the nodes",
         "ADDED_ROW": "",
     }
     texts = _compose_files(directory, values) if platform is COMPOSE else _kubernetes_files(values)
-    texts["tickets.py"] = _render("tickets.py", values)
+    if example:
+        texts["tickets.py"] = _render("tickets.py", values)
     if (directory / "README.md").exists() and not has_content(
         directory / "README.md", texts["README.md"].encode()
     ):
@@ -110,11 +114,27 @@ def files(directory: Path, platform: Platform) -> dict[str, bytes]:
     if not (directory / ".dockerignore").exists():
         texts[".dockerignore"] = f"{SECRET_FILES}\nlab-runs\n"
     contents = {name: text.encode() for name, text in texts.items()}
-    if wheel := _installed_wheel():
+    if wheel := installation.wheel():
         contents[WHEEL] = wheel.read_bytes()
     # The CI job needs the wheel, which many projects ignore.
     contents[IGNORE_FILE] = "".join(f"{line}\n" for line in ("!*.whl", *GIT_PATTERNS)).encode()
     return contents
+
+
+def _installation(platform: Platform) -> dict[str, str]:
+    """Return the values that say how the CI job installs laila."""
+    repository = installation.repository()
+    if repository is None:
+        return {
+            "REQUIREMENT": f"./{WHEEL}[{platform.extras}]",
+            "SOURCE": WHEEL,
+            "SOURCE_COMMENT": "laila is not on PyPI, so its wheel is part of this repository.",
+        }
+    return {
+        "REQUIREMENT": f"laila-kit[{platform.extras}] @ {repository.url}",
+        "SOURCE": repository.url,
+        "SOURCE_COMMENT": "The commit of laila that wrote this file.",
+    }
 
 
 def _compose_files(directory: Path, common: Mapping[str, str]) -> dict[str, str]:
@@ -123,23 +143,23 @@ def _compose_files(directory: Path, common: Mapping[str, str]) -> dict[str, str]
     values = {
         **common,
         **_service_names("tickets"),
-        "PROJECT_NAME": "" if has_name else "name: tickets",
+        "PROJECT_NAME": "" if has_name else f"name: {common['NAME']}",
         "NODES": "node1.node2.node3",
         "HEADER": "# Your services, beside laila's nodes.",
         "COMPOSE": "docker compose",
         "COMPOSE_FILES": '["."]',
         "SERVICE_FILES": f"`compose.yaml`, `{_DOCKERFILE}`",
         "SETUP_STEPS": "",
+        "HOW_TO_CONNECT": _render("compose/connect.yaml", {}).strip(),
+        "CONNECTING_FILE": "compose.yaml",
     }
-    ours = _render("compose/compose.yaml", values)
+    ours = _render("compose/compose.yaml" if values["EXAMPLE"] else "compose/nodes_only.yaml", values)
     if own := _users_compose_files(directory, ours):
         return _files_beside(directory, own, values)
-    return {
-        "compose.yaml": ours,
-        _DOCKERFILE: _render(f"compose/{_DOCKERFILE}", values),
-        f"{CLUSTER}/compose.yaml": _nodes_compose_file(),
-        **_described(COMPOSE, values),
-    }
+    texts = {"compose.yaml": ours}
+    if values["EXAMPLE"]:
+        texts[_DOCKERFILE] = _render(f"compose/{_DOCKERFILE}", values)
+    return {**texts, f"{CLUSTER}/compose.yaml": _nodes_compose_file(), **_described(COMPOSE, values)}
 
 
 def _files_beside(directory: Path, own: Sequence[str], common: Mapping[str, str]) -> dict[str, str]:
@@ -167,18 +187,18 @@ def _files_beside(directory: Path, own: Sequence[str], common: Mapping[str, str]
         "NODES_FILE": _in_compose(directory / CLUSTER / "compose.yaml", directory / own[0]),
         "SERVICE_FILES": f"`{EXAMPLE_COMPOSE_FILE}`, `{_DOCKERFILE}`",
         "ADDED_ROW": f"| `{ADDED_COMPOSE_FILE}` | adds laila to your compose files, and connects your services |",
+        "CONNECTING_FILE": ADDED_COMPOSE_FILE,
         "TOPOLOGY": EXAMPLE_COMPOSE_FILE,
         "TOPOLOGY_COMMENT": 'with "lab.toml", your own services are nodes too',
     }
-    texts = {
-        ADDED_COMPOSE_FILE: _render("compose/added.yaml", values),
-        EXAMPLE_COMPOSE_FILE: _render("compose/compose.yaml", values),
+    texts = {ADDED_COMPOSE_FILE: _render("compose/added.yaml", values)}
+    if values["EXAMPLE"]:
+        texts[EXAMPLE_COMPOSE_FILE] = _render("compose/compose.yaml", values)
         # The user's .dockerignore may allow only their own files.
-        f"{_DOCKERFILE}.dockerignore": f"*\n!tickets.py\n{SECRET_FILES}\n",
-        _DOCKERFILE: _render(f"compose/{_DOCKERFILE}", values),
-        f"{CLUSTER}/compose.yaml": _nodes_compose_file(),
-        **_described(COMPOSE, values),
-    }
+        texts[f"{_DOCKERFILE}.dockerignore"] = f"*\n!tickets.py\n{SECRET_FILES}\n"
+        texts[_DOCKERFILE] = _render(f"compose/{_DOCKERFILE}", values)
+    texts[f"{CLUSTER}/compose.yaml"] = _nodes_compose_file()
+    texts |= _described(COMPOSE, values)
     for pattern in filter(is_taken, ("node[123]", "peers")):
         texts = {name: re.sub(rf"\b{pattern}\b", r"laila-\g<0>", text) for name, text in texts.items()}
     return texts
@@ -242,7 +262,8 @@ def _kubernetes_files(common: Mapping[str, str]) -> dict[str, str]:
         "LOAD_IMAGES": "\n".join(KUBERNETES.load_images),
         "SETUP_STEPS": "\n".join(f"      - run: {step}" for step in steps),
     }
-    texts = {name: _render(f"kubernetes/{name}", values) for name in ("tickets.yaml", "kustomization.yaml")}
+    manifests = ("tickets.yaml", "kustomization.yaml") if values["EXAMPLE"] else ()
+    texts = {name: _render(f"kubernetes/{name}", values) for name in manifests}
     texts[f"{CLUSTER}/values.yaml"] = _render("kubernetes/values.yaml", values)
     for file in sorted(shipped.CHART.rglob("[!.]*")):
         path = file.relative_to(shipped.CHART)
@@ -258,20 +279,29 @@ def _described(platform: Platform, values: Mapping[str, str]) -> dict[str, str]:
         "PREPARE": _render(f"{platform.name}/prepare.md", values).strip(),
         "DEPLOY": _render(f"{platform.name}/deploy.md", values).strip(),
     }
-    return {
-        "lab.toml": _render(f"{platform.name}/lab.toml", values),
-        "test_tickets.py": _render("test_tickets.py", values),
-        ".github/workflows/laila.yml": _render("workflow.yml", values),
-        "README.md": _render("README.md", {**values, **sections}),
-    }
+    texts = {"lab.toml": _render(f"{platform.name}/lab.toml", values)}
+    if values["EXAMPLE"]:
+        texts[EXAMPLE_TEST] = _render(EXAMPLE_TEST, values)
+    texts[WORKFLOW] = _render("workflow.yml", values)
+    texts["README.md"] = _render("README.md", {**values, **sections})
+    return texts
 
 
 def _render(template: str, values: Mapping[str, str]) -> str:
-    """Replace each @NAME@ in a template by its value. A line that has nothing else is dropped if that is empty."""
+    """Replace each @NAME@ in a template by its value. A line that has nothing else is dropped if that is empty.
+
+    A line that begins with @+@ is only for a project with the example, and one with @-@ only for a project without.
+    """
     lines = []
     for line in (_TEMPLATES / template).read_text(encoding="utf-8").splitlines():
-        rendered = re.sub(r"@([A-Z_]+)@", lambda match: values[match[1]], line)
-        if rendered or not line:
+        text = line
+        if line.startswith((_WITH_EXAMPLE, _WITHOUT_EXAMPLE)):
+            mark = _WITH_EXAMPLE if values["EXAMPLE"] else _WITHOUT_EXAMPLE
+            if not line.startswith(mark):
+                continue
+            text = line.removeprefix(mark)
+        rendered = re.sub(r"@([A-Z_]+)@", lambda match: values[match[1]], text)
+        if rendered or not text:
             lines.append(f"{rendered}\n")
     return "".join(lines)
 
@@ -281,16 +311,3 @@ def has_content(file: Path, content: bytes) -> bool:
     return file.is_file() and decode(file.read_bytes(), "surrogateescape") == decode(
         content, "surrogateescape"
     )
-
-
-def _installed_wheel() -> Path | None:
-    """Return the local wheel from which laila was installed, if it still exists. Installers record it (PEP 610)."""
-    try:
-        record = metadata.distribution("laila-kit").read_text("direct_url.json")
-    except metadata.PackageNotFoundError:
-        return None
-    if record is None:
-        return None
-    url = urlsplit(json.loads(record)["url"])
-    wheel = Path(unquote(url.path))
-    return wheel if url.scheme == "file" and wheel.name == Path(WHEEL).name and wheel.is_file() else None

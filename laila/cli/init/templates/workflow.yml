@@ -1,4 +1,5 @@
-# Tests the service under faults, and checks that laila's nodes keep their promises as they are configured here.
+@+@# Tests the service under faults, and checks that laila's nodes keep their promises as they are configured here.
+@-@# Checks that laila's nodes keep their promises as they are configured here.
 name: laila
 on: [push, pull_request]
 
@@ -19,10 +20,10 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version: "3.15"
-      # laila is not on PyPI, so its wheel is part of this repository.
-      - run: pip install './@WHEEL@[@EXTRAS@]' pytest
+      # @SOURCE_COMMENT@
+      - run: pip install '@REQUIREMENT@' pytest
 @SETUP_STEPS@
-      - run: pytest test_tickets.py
+@+@      - run: pytest test_tickets.py
       - run: laila init # creates a secret, which Git ignores, and without which the files cannot start
       - run: laila lab check lab.toml
       - uses: actions/upload-artifact@v4

@@ -1,19 +1,8 @@
 # Adds laila to your services:
 #
 #   @COMPOSE@ up
-include: [@EXAMPLE_FILE@] # without the example service: [@NODES_FILE@]
+@-@include: [@NODES_FILE@]
+@+@include: [@EXAMPLE_FILE@] # without the example service: [@NODES_FILE@]
 
-# To connect a service of yours, name it here. Its other settings stay as they are in your files.
-#
-# services:
-#   your-service:
-#     networks: [peers, default] # omit `default` if your files name its networks
-#     secrets: [{source: laila_write_credential, target: laila_secret}] # or laila_read_credential
-#     environment:
-#       LAILA_STORE: laila://laila:7400/cluster/your-application # for laila.connect()
-#       LAILA_SECRET_FILE: /run/secrets/laila_secret
-#       LAILA_STATE_DIR: /tmp/state
-#
-# A service that mounts this folder, as with `.:/app`, could read the cluster's secret. Hide it from each such service:
-#
-#     tmpfs: [/app/laila-cluster]
+# A service that you name here keeps the other settings that it has in your files.
+@HOW_TO_CONNECT@
