@@ -14,6 +14,7 @@ from laila.agents import DistributedAgent
 from laila.agents.agent import DEFAULT_RESULT_AGE
 from laila.agents.directory import AgentDirectory
 from laila.artifacts import TrustSet
+from laila.cli.application_hints import application_hint, naming_applications, report_hint
 from laila.cli.command import command, option, trust_options
 from laila.cli.identity import optional_secret
 from laila.cli.output import print_result, trust_set, when
@@ -50,12 +51,13 @@ def _keys(arguments: argparse.Namespace) -> dict[str, Any]:
 
 
 @contextlib.contextmanager
-def _directory(arguments: argparse.Namespace) -> Iterator[AgentDirectory]:
+def _directory(arguments: argparse.Namespace) -> Iterator[tuple[AgentDirectory, Callable[[], None]]]:
+    """Yield the agents' directory, and a function to call if it has nothing to show."""
     with connected_storage(arguments, named_store(arguments)) as storage:
         keys = _keys(arguments)
         require_store(storage, keys["secret"])
-        with AgentDirectory(storage, **keys) as directory:
-            yield directory
+        with AgentDirectory(storage, **keys) as directory, naming_applications(storage, keys["secret"]):
+            yield directory, lambda: report_hint(arguments, application_hint(storage, keys["secret"]))
 
 
 @command(
@@ -81,12 +83,15 @@ def _directory(arguments: argparse.Namespace) -> Iterator[AgentDirectory]:
 def agents(arguments: argparse.Namespace) -> None:
     if arguments.older_than is not None and not arguments.remove:
         raise BadConfig("--older-than applies to --remove; say what to remove, such as --remove finished")
-    with _directory(arguments) as directory:  # unlike an agent, it does not create a missing one
+    with _directory(arguments) as (directory, explain_absence):  # unlike an agent, it creates no store
         if arguments.remove:
-            _remove(arguments)
+            if not _remove(arguments):
+                explain_absence()
             return
         listed = directory.agents()
         tasks = directory.tasks()
+        if not (listed or tasks):
+            explain_absence()
     parts = [_table("agent", listed, _AGENT_HEAD, _agent_row)]
     if unfinished := [task for task in tasks if task["status"] != "finished"]:
         parts.append(_table("task", unfinished, _TASK_HEAD, _task_row))
@@ -96,7 +101,8 @@ def agents(arguments: argparse.Namespace) -> None:
     print_result(arguments, found, "\n\n".join(parts))
 
 
-def _remove(arguments: argparse.Namespace) -> None:
+def _remove(arguments: argparse.Namespace) -> bool:
+    """Remove what `--remove` names, and return whether there was any."""
     age = None if arguments.older_than is None else _parse_age(arguments.older_than)
     removed = {}
     with (
@@ -121,6 +127,7 @@ def _remove(arguments: argparse.Namespace) -> None:
         )
     found = {"store": agent.shared_path, "removed": removed}
     print_result(arguments, found if spared is None else found | {"spared": spared}, "\n".join(lines))
+    return bool(spared) or any(removed.values())
 
 
 def _parse_age(text: str) -> float:
@@ -175,30 +182,30 @@ def results(arguments: argparse.Namespace) -> None:
         raise BadConfig(
             f"--wait {arguments.wait:g} is out of range; it must be a non-negative number of seconds"
         )
-    with _directory(arguments) as directory:
-        _show_results(arguments, directory)
+    with _directory(arguments) as (directory, explain_absence):
+        if not _show_results(arguments, directory):
+            explain_absence()
 
 
-def _show_results(arguments: argparse.Namespace, directory: AgentDirectory) -> None:
+def _show_results(arguments: argparse.Namespace, directory: AgentDirectory) -> int:
+    """Print the chosen results, and return their number."""
     if arguments.task is None:
-        _list_results(arguments, directory, directory.results())
-        return
+        return _list_results(arguments, directory, directory.results())
     first = directory.wait_result(arguments.task, arguments.wait) if arguments.wait else None
     if arguments.all and (listed := directory.get_results(arguments.task)):
-        _list_results(arguments, directory, listed)
-        return
+        return _list_results(arguments, directory, listed)
     result = first or directory.get_result(arguments.task)
     if result is None:
         with contextlib.suppress(DeadlineExceeded):
             result = directory.wait_result(arguments.task, 0.0)  # it tells if the task was given up
     if arguments.all:
-        _list_results(arguments, directory, directory.get_results(arguments.task))
-        return
+        return _list_results(arguments, directory, directory.get_results(arguments.task))
     if result is None:
         raise NotFound(
             f"task {arguments.task!r} has no result in {directory.shared_path}; wait for one with --wait SECONDS"
         )
     print_result(arguments, result, json.dumps(result["result"], indent=2, ensure_ascii=False))
+    return 1
 
 
 def _result_row(record: dict[str, Any]) -> list[str]:
@@ -213,9 +220,10 @@ def _result_row(record: dict[str, Any]) -> list[str]:
 
 def _list_results(
     arguments: argparse.Namespace, directory: AgentDirectory, listed: list[dict[str, Any]]
-) -> None:
+) -> int:
     text = _table("result", listed, _RESULT_HEAD, _result_row)
     print_result(arguments, {"store": directory.shared_path, "count": len(listed), "results": listed}, text)
+    return len(listed)
 
 
 def _table(

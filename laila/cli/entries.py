@@ -22,13 +22,22 @@ from pathlib import Path
 from typing import Any
 
 from laila.cli import large_values
+from laila.cli.application_hints import Hint, application_hint, report_hint
 from laila.cli.command import command, option, timeout_option
 from laila.cli.identity import IDENTITY_OPTION, command_connection, command_policy
 from laila.cli.output import address_of, for_stdout, print_result, show
 from laila.cli.storages import STORE_ENV, values_on_disk
 from laila.codec import Buffer, Encoded, msgpack_head, nbytes_of
 from laila.codec.decoder import BYTEARRAY_BUFFER, BYTES_BUFFER
-from laila.errors import BadConfig, DeadlineExceeded, LailaError, Unreachable, UnsupportedType
+from laila.errors import (
+    AccessDenied,
+    BadConfig,
+    DeadlineExceeded,
+    EntryNotFound,
+    LailaError,
+    Unreachable,
+    UnsupportedType,
+)
 from laila.net.limits import memory
 from laila.net.link_future import LinkFuture
 from laila.pools import EntryKey
@@ -48,6 +57,7 @@ from laila.replication.addresses import DEFAULT_POOL, NodesAddress, is_node
 from laila.system.display import formatting
 from laila.system.files.durable_files import reported
 from laila.system.files.extents import BLOCK
+from laila.system.host_port import ListenAddress
 from laila.system.memory import buffers
 from laila.system.memory.scratch import Scratch
 from laila.system.memory.spool import Spool
@@ -218,11 +228,39 @@ def _names_application(store: str) -> bool:
 @contextlib.contextmanager
 def _peer(arguments: argparse.Namespace) -> Iterator[Any]:
     """A connection to the store, or a proxy for the node or its peer `--at`. It is closed at the end of the block."""
+    with _connect(arguments) as peer:
+        try:
+            yield peer
+        except EntryNotFound as error:
+            error.message = _hint(arguments, peer).explain(error.message)
+            raise
+
+
+def _hint(arguments: argparse.Namespace, peer: Any) -> Hint:
+    """Return what may be wrong with the application of the chosen pool."""
+    if _store(arguments):
+        return application_hint(peer)
+    if arguments.at or not arguments.pool:  # no address leads to these pools
+        return Hint()
+    try:
+        connection = command_connection(arguments, f"laila://{_node(arguments)}/{arguments.pool}")
+    except BadConfig:  # nor to one with such a nickname
+        return Hint()
+    with connection:
+        return application_hint(connection)
+
+
+def _node(arguments: argparse.Namespace) -> ListenAddress:
+    return address_of("node", arguments.node, ("LAILA_NODE", "LAILA_LISTEN"), "127.0.0.1:7400").reachable()
+
+
+@contextlib.contextmanager
+def _connect(arguments: argparse.Namespace) -> Iterator[Any]:
     if store := _store(arguments):
         with command_connection(arguments, store) as connection:
             yield connection
         return
-    address = address_of("node", arguments.node, ("LAILA_NODE", "LAILA_LISTEN"), "127.0.0.1:7400").reachable()
+    address = _node(arguments)
     secret = command_keyring(arguments.secret_file)
     with command_policy(arguments) as policy:
         try:
@@ -352,6 +390,8 @@ def _remember_prefix(arguments: argparse.Namespace) -> None:
     with values_on_disk(), _peer(arguments) as peer:
         for call in prefix_calls.reading(prefix_calls.Source(peer, arguments.pool), request, print_entries):
             _await(call, arguments.timeout)
+        if not (count or unreadable):
+            report_hint(arguments, _hint(arguments, peer))
     if arguments.json:  # not after a failed read, whose output must not look like a whole list
         print(f'{"" if count else opening}], "count": {count}}}')
     if unreadable:
@@ -439,10 +479,20 @@ def forget(arguments: argparse.Namespace) -> None:
         return
     selection = _selection(arguments)
     with _peer(arguments) as peer:
+        hint = _hint(arguments, peer) if _are_all_missing(arguments, peer, selection) else Hint()
         peer.forget(**selection).wait(arguments.timeout)
+    report_hint(arguments, hint)
     if arguments.json:
         ids = selection.get("entry_ids") or [nickname_id(arguments.nickname)]
         show({"forgotten": ids, "pool": arguments.pool})
+
+
+def _are_all_missing(arguments: argparse.Namespace, peer: Any, selection: dict[str, Any]) -> bool:
+    try:
+        found = _finish(peer.exists(**selection), arguments.timeout)
+    except AccessDenied:  # access rules may allow a removal, but no read
+        return False
+    return not (any(found) if isinstance(found, list) else found)
 
 
 def _forget_prefix(arguments: argparse.Namespace) -> None:
@@ -452,6 +502,8 @@ def _forget_prefix(arguments: argparse.Namespace) -> None:
         raise BadConfig("an empty --prefix would remove every entry; give a longer one")
     with _peer(arguments) as peer:
         count = _finish(peer.forget(prefix=arguments.prefix, pool=arguments.pool), arguments.timeout)
+        if not count:
+            report_hint(arguments, _hint(arguments, peer))
     result = {"count": count, "prefix": arguments.prefix, "pool": arguments.pool}
     print_result(arguments, result, f"entries removed: {count}")
 
@@ -473,6 +525,9 @@ def ls(arguments: argparse.Namespace) -> None:
             after = _finish(peer.remember([after], pool=arguments.pool), arguments.timeout)[0]
         listing = peer.keys(arguments.pool, prefix=prefix, limit=arguments.limit, after=after)
         keys = _finish(listing, arguments.timeout)
+        hint = Hint() if keys or after is not None else _hint(arguments, peer)
+    if arguments.json or arguments.ids:
+        report_hint(arguments, hint)
     if arguments.json:
         result = {"pool": arguments.pool, "count": len(keys), "ids": keys}
         show(result if arguments.ids else {**result, "entries": list(map(_details, keys))})
@@ -486,7 +541,8 @@ def ls(arguments: argparse.Namespace) -> None:
         pool = f"the pool {arguments.pool}" if arguments.pool else "the default pool; --pool names another"
         if _store(arguments):
             pool = peer.address
-        print(f"no entries{f' begin with {prefix!r}' if prefix else ''} in {pool}", file=sys.stderr)
+        finding = f"no entries{f' begin with {prefix!r}' if prefix else ''} in {pool}"
+        print(formatting.plain(hint.explain(finding)), file=sys.stderr)
 
 
 def _details(key: EntryKey) -> dict[str, Any]:

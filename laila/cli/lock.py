@@ -15,6 +15,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from laila.cli.application_hints import Hint, application_hint, report_hint
 from laila.cli.command import UsageError, command, option
 from laila.cli.identity import IDENTITY_OPTION, command_policy
 from laila.cli.output import print_result
@@ -50,6 +51,7 @@ def _command_after_options(parser: argparse.ArgumentParser) -> None:
     "  laila lock scheduler -- celery -A shop beat     one copy runs, and the others stand by\n"
     "  laila lock nightly --timeout 0 -- ./report.sh   skip this run if another one is under way\n"
     "  laila lock scheduler --show                     name the holder\n"
+    "  laila locks                                     list all held locks\n"
     "  laila lock backup --locks redis://cache --ttl 60 --grace 20 -- ./backup.sh\n"
     "\n"
     "It exits like the command: with its code, or by its signal. Otherwise the exit code is\n"
@@ -81,7 +83,7 @@ def lock(arguments: argparse.Namespace) -> int:
     _check_usage(arguments)
     if arguments.show:
         with _connect(arguments) as service:
-            _show(arguments, _named_lock(arguments, service))
+            _show(arguments, service)
         return 0
     program = arguments.trailing[0]
     if shutil.which(program) is None:  # a standby must not find that out only when it is needed
@@ -204,13 +206,24 @@ def _named_lock(arguments: argparse.Namespace, service: LockService) -> Lock:
         raise UsageError(str(error)) from error
 
 
-def _show(arguments: argparse.Namespace, named: Lock) -> None:
+def _show(arguments: argparse.Namespace, service: LockService) -> None:
+    named = _named_lock(arguments, service)
     holder = named.holder()
     if holder is None:
-        print_result(arguments, {"name": named.name, "holder": None}, f"{named.name} has no exclusive holder")
+        hint = _hint(service)
+        if arguments.json:
+            report_hint(arguments, hint)
+        text = hint.explain(f"{named.name} has no exclusive holder")
+        print_result(arguments, {"name": named.name, "holder": None}, text)
     else:
         text = f"{named.name} is held by {holder}, with token {holder.token}"
         print_result(arguments, {"name": named.name, "holder": dataclasses.asdict(holder)}, plain(text))
+
+
+def _hint(service: LockService) -> Hint:
+    from laila.locks.table_lock import TableService  # the other services need no pools
+
+    return application_hint(service.table) if isinstance(service, TableService) else Hint()
 
 
 def _notify(arguments: argparse.Namespace, text: str) -> None:

@@ -69,6 +69,12 @@ _GROUPS = {
         "remember": ("laila.cli.entries.remember", "print a stored value"),
         "forget": ("laila.cli.entries.forget", "remove entries from a pool"),
         "ls": ("laila.cli.entries.ls", "list the entries in a pool"),
+        "applications": (
+            "laila.cli.inventory.applications",
+            "list the applications and what each has stored",
+        ),
+        "largest": ("laila.cli.inventory.largest", "list the largest things of an application"),
+        "locks": ("laila.cli.inventory.locks", "list the held locks, with holders and waiters"),
         "lock": ("laila.cli.lock.lock", "run one active copy of a program, or show who holds a lock"),
         "artifact": ("laila.cli.artifact.GROUP", "show, verify and trace a signed artifact"),
         "agents": ("laila.cli.agents.agents", "list or clean up an application's agents and tasks"),
@@ -164,7 +170,7 @@ def _overview() -> str:
     lines = [SUMMARY]
     for heading, commands in _GROUPS.items():
         lines.append(f"\n{heading}:")
-        lines += [f"  {name:<10}{help_line}" for name, (_, help_line) in commands.items()]
+        lines += [f"  {name:<14}{help_line}" for name, (_, help_line) in commands.items()]
     return "\n".join(lines)
 
 

@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from laila.cli.application_hints import application_hint
 from laila.cli.command import Option, option, timeout_option
 from laila.cli.identity import IDENTITY_OPTION, command_connection
 from laila.errors import BadConfig, NotFound
@@ -120,7 +121,7 @@ def require_store(storage: Storage, secret: Secret | None = None) -> None:
         return
     with open_table(storage, cluster_keyring(secret), create=False) as table:
         if not table.is_in_use(CONTENT_SPACES):
-            raise no_store(table.location)
+            raise NotFound(application_hint(table).explain(no_store(table.location).message))
 
 
 def no_store(location: str) -> NotFound:

@@ -11,6 +11,7 @@ from typing import Any
 from laila.codec import Buffer
 from laila.connection.pool_nodes import Node, PoolNodes, result_of
 from laila.coordination.lock_queue import NAMED_LOCKS, LockAnswers, LockCall, Reply, Submission
+from laila.coordination.survey import Survey
 from laila.coordination.table import StoredRow, Table, TableInfo, Waiters
 from laila.entries.lock_operations import lock_request
 from laila.entries.table_operations import MAX_KEYS, TABLE_SERVICE, TableRequest
@@ -205,6 +206,15 @@ class NodeTable(Table):
         if self._is_direct():
             return self._replicas.applications(space)
         return list(self._call(TableRequest("applications", self._pool, [space]), list[str])[0])
+
+    def application_names(self) -> list[str]:
+        # Also on replicas a node answers, because it knows which applications this client may see.
+        return list(self._call(TableRequest("application_names", self._pool), list[str])[0])
+
+    def survey(self, application: str, largest: int = 0) -> Survey:
+        request = TableRequest("survey", self._pool, [application], limit=largest)
+        survey: Survey = self._call(request, Survey)[0]
+        return survey
 
     def entry_owners(self) -> list[str]:
         """Return the applications that have entries in the pool. "" stands for the entries of none."""

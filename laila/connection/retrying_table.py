@@ -14,6 +14,7 @@ from laila.codec import Buffer
 from laila.connection.detached import run_detached
 from laila.connection.retries import LARGE_WRITE, MAX_OUTAGE, retry_pauses
 from laila.coordination.lock_queue import LockCall, Reply, Submission
+from laila.coordination.survey import Survey
 from laila.coordination.table import ListedRow, StoredRow, Table, TableInfo
 from laila.errors import Closed, LailaError, OutcomeUnknown, StorageError, Unreachable
 from laila.pools.backend import MAYBE_CHANGED, is_transient, may_have_run
@@ -50,6 +51,7 @@ class RetryingTable(Table):
     ) -> None:
         self.location = table.location
         self.argument = table.argument
+        self.application = table.application
         self._table = table
         self._info = info
         self._on_close = on_close
@@ -65,6 +67,14 @@ class RetryingTable(Table):
         """Return the deadline of this thread's call, or a new one. `wait` is how long its answer may be held back."""
         timeout = MAX_OUTAGE if self._timeout is None else self._timeout
         return deadlines.current() or Deadline(wait + timeout, timeout, self._clock.now)
+
+    @property
+    def whole(self) -> Table:
+        if not self.application:
+            return self
+        return RetryingTable(
+            self._table.whole, clock=self._clock, timeout=self._timeout, is_detached=self._is_detached
+        )
 
     def info(self) -> TableInfo:
         return self._info or self._repeat(lambda: self._info or self._table.info())
@@ -95,6 +105,12 @@ class RetryingTable(Table):
 
     def applications(self, space: str) -> list[str]:
         return self._repeat(partial(self._table.applications, space))
+
+    def application_names(self) -> list[str]:
+        return self._repeat(self._table.application_names)
+
+    def survey(self, application: str, largest: int = 0) -> Survey:
+        return self._repeat(partial(self._table.survey, application, largest))
 
     def put(self, key: str, version: str | None, value: Buffer = b"", summary: bytes = b"") -> str | None:
         """Write a row on a condition, as `Table.put` does. Two writers must not have equal rows. Raises Overwritten."""

@@ -17,6 +17,7 @@ from msgspec.structs import replace
 
 from laila.codec import Buffer
 from laila.coordination.lock_queue import LockCall, Reply, Submission
+from laila.coordination.survey import Survey
 from laila.coordination.table import APPLICATION_SEPARATOR, ListedRow, StoredRow, Table, TableInfo
 from laila.servers.server_address import with_application
 from laila.system.name_rules import is_application_name
@@ -69,7 +70,11 @@ class ApplicationTable(Table):
         if table.argument is not None:
             self.argument = table.argument._replace(where=with_application(table.argument.where, application))
         self._table = table
-        self._application = application
+        self.application = application
+
+    @property
+    def whole(self) -> Table:
+        return self._table
 
     def info(self) -> TableInfo:
         return self._own_info(self._table.info())
@@ -83,7 +88,7 @@ class ApplicationTable(Table):
     def _own_info(self, info: TableInfo) -> TableInfo:
         if not info.id:
             return info
-        return info._replace(id=application_id(info.id, self._application))
+        return info._replace(id=application_id(info.id, self.application))
 
     def time(self) -> float:
         return self._table.time()
@@ -115,6 +120,12 @@ class ApplicationTable(Table):
     def applications(self, space: str) -> list[str]:
         return []  # they do not nest
 
+    def application_names(self) -> list[str]:
+        return self._table.application_names()
+
+    def survey(self, application: str, largest: int = 0) -> Survey:
+        return self._table.survey(application, largest)
+
     def wait(self, key: str, version: str | None, timeout: float, *, patient: bool = False) -> bool:
         return self._table.wait(self._key(key), version, timeout, patient=patient)
 
@@ -127,7 +138,7 @@ class ApplicationTable(Table):
         self._table.end_waits()
 
     def _key(self, key: str) -> str:
-        return application_key(self._application, key)
+        return application_key(self.application, key)
 
     def _keys(self, keys: Sequence[str]) -> list[str]:
         return list(map(self._key, keys))

@@ -77,7 +77,7 @@ def sweep(table: Rows, space: str, now: float, expire: Callable[[str], object]) 
         batch = keys[start : start + _BATCH]
         idle = {}
         for key, row in zip(batch, table.get(batch), strict=True):
-            if (queue := _queue_in(row)) is None or any(one.expires > long_ago for one in queue.requests):
+            if (queue := queue_in(row)) is None or any(one.expires > long_ago for one in queue.requests):
                 continue
             if queue.requests:
                 expire(key)
@@ -101,12 +101,12 @@ def _raise_floor(table: Rows, space: str, token: int) -> bool:
     return table.put(key, row and row.version, encode_queue(LockQueue(token=token)), b"") is not None
 
 
-def _queue_in(row: Any) -> LockQueue | None:
+def queue_in(row: Any) -> LockQueue | None:
     with contextlib.suppress(msgspec.DecodeError, UnicodeError):
         return None if row is None else decode_queue(row.value)
     return None
 
 
 def _token_in(row: Any) -> int:
-    queue = _queue_in(row)
+    queue = queue_in(row)
     return 0 if queue is None else queue.token

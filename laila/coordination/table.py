@@ -33,7 +33,9 @@ from typing import NamedTuple
 from laila.codec import Buffer
 from laila.coordination.lock_queue import LockCall, Reply, Submission
 from laila.coordination.lock_queues import LockQueues
+from laila.coordination.survey import Survey
 from laila.errors import Busy, Closed
+from laila.servers.server_address import with_application
 from laila.servers.server_clock import ServerClock
 from laila.servers.store_argument import StoreArgument
 from laila.system.closable import Closable
@@ -107,6 +109,19 @@ class Table(Closable):
     """The whole address, without a login. A copy of a table has the same id, but another location."""
     argument: StoreArgument | None = None
     """How a command reaches the table, if one can."""
+    application = ""
+    """The application whose part of a pool's table this is."""
+
+    @property
+    def whole(self) -> Table:
+        """The table of which this one is an application's part; otherwise this one. It needs no `close`."""
+        return self
+
+    def address_of(self, application: str) -> str:
+        """Return the address of an application in the same pool, or with "" that of the pool."""
+        whole = self.whole
+        pool = whole.location if whole.argument is None else whole.argument.where
+        return with_application(pool, application) if application else pool
 
     @abstractmethod
     def info(self) -> TableInfo:
@@ -147,6 +162,18 @@ class Table(Closable):
     @abstractmethod
     def applications(self, space: str) -> list[str]:
         """Return the applications that have rows in their part of a space, sorted."""
+
+    @abstractmethod
+    def application_names(self) -> list[str]:
+        """Return the applications of the pool that have entries or rows and that the caller may see, sorted."""
+
+    @abstractmethod
+    def survey(self, application: str, largest: int = 0) -> Survey:
+        """Add up what any application of the pool has stored, or with "" what belongs to none.
+
+        It names up to `largest` items, which must not exceed `MAX_LARGEST`. The work is done where the data is, and
+        reports its progress.
+        """
 
     @abstractmethod
     def wait(self, key: str, version: str | None, timeout: float, *, patient: bool = False) -> bool:

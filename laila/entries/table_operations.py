@@ -11,9 +11,10 @@ from laila.errors import AccessDenied, InvalidRequest, LailaError
 from laila.net.long_poll import MAX_HOLD
 from laila.net.wire.messages import ServiceAnswer, refuse_unknown_fields
 from laila.pools.ids import is_entry, split_application_entry
+from laila.system.name_rules import is_application_name
 
 if TYPE_CHECKING:
-    from laila.coordination.table import DirectTable
+    from laila.coordination.table import DirectTable, Table
     from laila.entries.keyed_executor import KeyedExecutor
     from laila.pools.base import Pool
 
@@ -31,6 +32,8 @@ OPERATIONS = {
     "stored_info": 0,
     "time": 0,
     "entry_owners": 0,
+    "application_names": 0,
+    "survey": 1,
     "locks": 0,
     "names": 1,
     "applications": 1,
@@ -64,7 +67,7 @@ class PoolOffer(NamedTuple):
 
 
 class TableRequest(NamedTuple):
-    """One call. For "names" and "applications", the only key is the space."""
+    """One call. For "names" and "applications", the only key is the space; for "survey", an application or none."""
 
     do: str
     pool: str
@@ -160,11 +163,26 @@ class TableRequest(NamedTuple):
                 result = table.names(self.keys[0], self.limit)
             case "applications":
                 result = table.applications(self.keys[0])
+            case "application_names":
+                result = table.application_names()
+            case "survey":
+                result = _survey(table, self.keys[0], self.limit or 0)
             case "put":
                 result = table.put(self.keys[0], self.version, buffers[0] if buffers else b"", self.summary)
             case "delete":
                 result = table.delete(self.keys[0], self.version or "")
         return ServiceAnswer({"result": result}, values)
+
+
+def _survey(table: Table, application: str, largest: int) -> list[object]:
+    """Return a `Survey` as plain data. Raises InvalidRequest."""
+    from laila.coordination.survey import MAX_LARGEST
+
+    if largest > MAX_LARGEST or (application and not is_application_name(application)):
+        problem = f"a survey takes the name of an application, and names at most {MAX_LARGEST} items"
+        raise InvalidRequest.to(f"the service {TABLE_SERVICE}", problem)
+    spaces, items = table.survey(application, largest)
+    return [{space: list(amount) for space, amount in spaces.items()}, list(map(list, items))]
 
 
 _FIELDS = frozenset(TableRequest._fields)

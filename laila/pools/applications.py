@@ -1,4 +1,4 @@
-"""The entries that belong to one application, as in `laila://node1:7400/cluster/shop`.
+"""The records that belong to one application, as in `laila://node1:7400/cluster/shop`.
 
 An application has a pool of its own inside the whole one. Its record under `KEY` is stored there like this:
 
@@ -8,7 +8,13 @@ The beginning lets a backend list the application's records by a prefix. The end
 histories and the manifests of the whole pool pass over these records, as they do over the rows of its table. Nothing
 else needs to know: expiry, histories and manifests work on an `ApplicationBackend` as on any other.
 
-The application's artifacts, tasks and locks are in application_table.py.
+The application's artifacts, tasks and locks are in application_table.py. So the key of any record tells whose it is
+(`RecordPlace`), and a survey of an application only has to add up sizes by their keys:
+
+    shop/ID@application_entry          an entry of the application "shop"
+    laila-tasks@shop/a@table_row       its task "a"
+    laila-tasks/a@table_row            a task of no application
+    ID@evolution=3                     an earlier version of an entry of no application
 """
 
 from __future__ import annotations
@@ -17,14 +23,20 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing
 from dataclasses import dataclass
 from functools import partial
+from itertools import batched
+from typing import NamedTuple
 
 from laila.codec import Encoded
+from laila.coordination.application_table import split_application
+from laila.coordination.survey import ENTRIES, StoredItem, Survey, SurveyBuilder
+from laila.errors import Corrupt
 from laila.pools.backend import (
     Backend,
     BatchRemoving,
     Peek,
     Searchable,
     Shared,
+    Surveyed,
     Tagged,
     TagListing,
     Usage,
@@ -34,8 +46,14 @@ from laila.pools.backend import (
     require_open,
 )
 from laila.pools.entries import record_digest
-from laila.pools.ids import INDEX, application_entry, split_application_entry
+from laila.pools.ids import INDEX, TABLE_ROW, application_entry, split_application_entry, split_reference
+from laila.pools.listing import summary_of
+from laila.system.runtime.activity import checkpoint
 from laila.system.runtime.subscriptions import ANY_KEY, Feed, Notifications
+
+ROW_PREFIX = "laila-"
+"""Begins the key of each record that is a row of the table."""
+_BATCH = 500
 
 
 def backend_of(whole: Backend, application: str) -> Backend:
@@ -195,3 +213,71 @@ class _ListingBackend(ApplicationBackend, TagListing):
     def read_tagged(self, keys: Sequence[str]) -> Sequence[tuple[Encoded, object] | None]:
         assert isinstance(self._whole, TagListing)
         return self._whole.read_tagged(self._stored(keys))
+
+
+class RecordPlace(NamedTuple):
+    """Where a record belongs.
+
+    Attributes:
+        application: "" for none.
+        space: That of a row, or `ENTRIES`.
+        name: The name of a row, or the key of an entry's record as its application knows it.
+    """
+
+    application: str
+    space: str
+    name: str
+
+    @classmethod
+    def of(cls, key: str) -> RecordPlace:
+        if key.startswith(ROW_PREFIX) and key.endswith(TABLE_ROW):
+            application, row = split_application(key.removeprefix(ROW_PREFIX).removesuffix(TABLE_ROW))
+            space, _, name = row.partition("/")
+            return cls(application, space, name)
+        application, name = split_application_entry(key)
+        return cls(application, ENTRIES, name)
+
+
+def applications_in(backend: Backend) -> set[str]:
+    """Return the owners of a backend's records, which may include "" for no application."""
+    if isinstance(backend, Surveyed):
+        return backend.applications()
+    return {place.application for place in map(RecordPlace.of, backend.keys())}
+
+
+def survey_backend(backend: Backend, application: str, largest: int) -> Survey:
+    """Return what `Surveyed.survey` does, for any backend."""
+    if isinstance(backend, Surveyed):
+        return backend.survey(application, largest)
+    keys = backend.keys()
+    own_keys = (key for key in keys if RecordPlace.of(key).application == application)
+    return survey_records(_sizes(backend, own_keys), application, largest)
+
+
+def _sizes(backend: Backend, keys: Iterable[str]) -> Iterator[tuple[str, int]]:
+    for batch in batched(keys, _BATCH, strict=False):
+        for key, peek in zip(batch, backend.peek(batch), strict=True):
+            if peek is not None:
+                yield key, peek[1]
+        checkpoint()
+
+
+def survey_records(sizes: Iterable[tuple[str, int]], application: str, largest: int) -> Survey:
+    """Add up those of these keys and sizes that belong to an application. The items are named by their keys."""
+    builder = SurveyBuilder(largest)
+    for key, size in sizes:
+        place = RecordPlace.of(key)
+        if place.application == application:
+            is_counted = place.space != ENTRIES or not split_reference(place.name)[1]
+            builder.add(place.space, int(is_counted), size)
+            builder.consider(StoredItem(size, place.space, key))
+    return builder.build()
+
+
+def entry_name(key: str, beginning: bytes) -> str:
+    """Return the nickname in the beginning of a record, with the version that its key selects; or else the key."""
+    try:
+        nickname = summary_of(beginning, 0).nickname
+    except Corrupt:
+        return key
+    return nickname + split_reference(key)[1] if nickname else key

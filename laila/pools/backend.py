@@ -30,6 +30,7 @@ from laila.system.runtime.clock import SYSTEM
 from laila.system.runtime.subscriptions import Feed, Subscription, Wake
 
 if TYPE_CHECKING:
+    from laila.coordination.survey import Survey
     from laila.servers.store_argument import StoreArgument
     from laila.system.memory.spool import Spool
 
@@ -300,6 +301,18 @@ def keys_containing(backend: Backend, text: str) -> Iterable[str]:
     """Return at least the keys that contain a text."""
     found = backend.keys_with(text) if isinstance(backend, Searchable) else None
     return backend.keys() if found is None else found
+
+
+class Surveyed(ABC):
+    """A backend that tells what its applications have stored without holding all keys (applications.py)."""
+
+    @abstractmethod
+    def applications(self) -> set[str]:
+        """Return the applications that have records. "" may be among them."""
+
+    @abstractmethod
+    def survey(self, application: str, largest: int) -> Survey:
+        """Return what `Table.survey` does, but name each item by the key of its record."""
 
 
 class GroupCommitting(ABC):

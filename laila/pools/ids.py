@@ -105,10 +105,11 @@ _OF_MANIFESTS = (
     r"manifest_(?:(?:digest|copy|blueprint|inner)=[0-9a-f]{32}|"
     rf"members(?:={_UUID})?|version=[0-9]{{1,18}}|id|lock)"
 )
-_SELECTOR = (
+SELECTOR = (
     rf"@(?:evolution=-?[0-9]{{1,18}}|creation_timestamp=[0-9T:.+-]{{1,40}}|"
     rf"index|expiry|table_row|application_entry|{_OF_MANIFESTS})\Z"
 )
+"""Matches the end of a key that has a selector. PostgreSQL must understand it too."""
 
 
 def is_uuid(text: str) -> bool:
@@ -118,7 +119,7 @@ def is_uuid(text: str) -> bool:
 
 def split_reference(reference: str) -> tuple[str, str]:
     """Split a reference into its name and its version selector, such as "@evolution=2" ("" if it has none)."""
-    match = "@" in reference and re.search(_SELECTOR, reference)
+    match = "@" in reference and re.search(SELECTOR, reference)
     return (reference[: match.start()], match[0]) if match else (reference, "")
 
 

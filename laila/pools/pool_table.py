@@ -15,6 +15,7 @@ import msgspec
 from laila.codec import Buffer, Encoded
 from laila.coordination.lock_queue import LOCK_SPACES
 from laila.coordination.lock_queues import LockQueues
+from laila.coordination.survey import ENTRIES, Survey
 from laila.coordination.table import (
     ANY_VERSION,
     APPLICATION_SEPARATOR,
@@ -26,6 +27,7 @@ from laila.coordination.table import (
 )
 from laila.errors import BadConfig, Corrupt, StorageError
 from laila.pools import record_format
+from laila.pools.applications import ROW_PREFIX, RecordPlace, applications_in, entry_name, survey_backend
 from laila.pools.backend import Backend, DatedListing, Searchable, Served, Tagged, before_change
 from laila.pools.changes import Changes
 from laila.pools.entries import record_digest
@@ -33,12 +35,12 @@ from laila.pools.expiry import recent_time
 from laila.pools.ids import TABLE_ROW
 from laila.servers.server_clock import ServerClock
 from laila.system.memory.buffers import readonly_view
+from laila.system.name_rules import is_application_name
 from laila.system.runtime.clock import Clock
 from laila.system.runtime.subscriptions import Subscription, Wake
 
 FORMAT = b"table 1"
 IDENTITY = "table/identity"
-_PREFIX = "laila-"
 _HASHED = "#"
 _MAX_STEM = 240
 """The longest key that is stored as it is.
@@ -220,7 +222,7 @@ class PoolTable(DirectTable):
         return (current and current[1]) != version
 
     def names(self, space: str, limit: int | None = None) -> list[str]:
-        prefix = f"{_PREFIX}{space}/"
+        prefix = f"{ROW_PREFIX}{space}/"
         names = {key[len(prefix) : -len(TABLE_ROW)] for key in islice(self._rows_from(prefix), limit)}
         hashed = [name for name in names if name.startswith(_HASHED)]
         heads = self._heads([prefix + name + TABLE_ROW for name in hashed]) if hashed else ()
@@ -230,7 +232,7 @@ class PoolTable(DirectTable):
     def listing(self, space: str) -> list[ListedRow]:
         if not isinstance(self._backend, DatedListing):
             return super().listing(space)
-        prefix = f"{_PREFIX}{space}/"
+        prefix = f"{ROW_PREFIX}{space}/"
         rows = {}
         for key, size, written_before in self._backend.dates_from(prefix):
             if key.startswith(prefix) and key.endswith(TABLE_ROW):
@@ -241,8 +243,30 @@ class PoolTable(DirectTable):
         return sorted(rows.values())
 
     def applications(self, space: str) -> list[str]:
-        prefix = f"{_PREFIX}{space}{APPLICATION_SEPARATOR}"
+        prefix = f"{ROW_PREFIX}{space}{APPLICATION_SEPARATOR}"
         return sorted({key.removeprefix(prefix).partition("/")[0] for key in self._rows_from(prefix)})
+
+    def application_names(self) -> list[str]:
+        return sorted(filter(is_application_name, applications_in(self._backend)))
+
+    def survey(self, application: str, largest: int = 0) -> Survey:
+        spaces, items = survey_backend(self._backend, application, largest)
+        names = self._names_of([item.name for item in items])
+        return Survey(spaces, [item._replace(name=names[item.name]) for item in items])
+
+    def _names_of(self, keys: list[str]) -> dict[str, str]:
+        """Return the names by which users know the records with these keys."""
+        places = {key: RecordPlace.of(key) for key in keys}
+        names = {key: place.name for key, place in places.items()}
+        entries = [key for key in keys if places[key].space == ENTRIES]
+        for key, peek in zip(entries, self._backend.peek(entries) if entries else (), strict=True):
+            if peek is not None:
+                names[key] = entry_name(names[key], peek[0])
+        hashed = [key for key in keys if places[key].space != ENTRIES and names[key].startswith(_HASHED)]
+        for key, head in zip(hashed, self._heads(hashed) if hashed else (), strict=True):
+            if head is not None and head.key:
+                names[key] = head.key.partition("/")[2]
+        return names
 
     def _rows_from(self, prefix: str) -> Iterator[str]:
         """Yield the keys of the records that are rows, and begin with this prefix."""
@@ -256,10 +280,10 @@ class PoolTable(DirectTable):
 
 def lock_records(backend: Backend) -> set[str]:
     """Return the keys of the records that locks need: their rows, and the identity by which clients know the table."""
-    prefixes = tuple(_PREFIX + space for space in LOCK_SPACES)
+    prefixes = tuple(ROW_PREFIX + space for space in LOCK_SPACES)
     keys = {
         key
-        for key in with_tags(backend).keys_from(_PREFIX)
+        for key in with_tags(backend).keys_from(ROW_PREFIX)
         if key.startswith(prefixes) and key.endswith(TABLE_ROW)
     }
     if keys:
@@ -320,12 +344,12 @@ def table_id(identity: Encoded | None) -> str:
 def record_key(key: str) -> str:
     """Return the key under which a backend has a row."""
     space, _, name = key.partition("/")
-    stored = f"{_PREFIX}{key}{TABLE_ROW}"
+    stored = f"{ROW_PREFIX}{key}{TABLE_ROW}"
     is_long = 3 * len(stored.encode()) > _MAX_STEM and record_format.file_name(
         stored.encode(), _MAX_STEM
     ).endswith(record_format.HASHED_SUFFIX)
     if is_long or name.startswith(_HASHED):
-        return f"{_PREFIX}{space}/{_HASHED}{hashlib.sha256(name.encode()).hexdigest()}{TABLE_ROW}"
+        return f"{ROW_PREFIX}{space}/{_HASHED}{hashlib.sha256(name.encode()).hexdigest()}{TABLE_ROW}"
     return stored
 
 

@@ -25,6 +25,14 @@ from laila.version import LEVEL
 
 FILE = b"/"
 FILE_SUFFIX = ".maif"
+ROW = b"r"
+"""Begins the key of every row of the table that is not a published file."""
+ENTRY = b"e"
+"""Begins the key of every row of the pool."""
+NAME_LABEL = b"n"
+"""The prefix of an entry's label."""
+APPLICATION_LABEL = b"a"
+"""With the name of an application and a slash, it begins the labels of that one's entries."""
 MAX_INLINE_VALUE = 64 << 10
 """The largest value that is part of the log and the table, in bytes. A larger one is a file, named by its digest."""
 MAX_INLINE_OPERATIONS = 512 << 10

@@ -146,6 +146,51 @@ class Totals(ReadRequest, frozen=True, tag="totals"):
     pass
 
 
+class Directories(ReadRequest, frozen=True, tag="directories"):
+    """Reads the distinct beginnings, up to their first slash, of the keys or the labels in a range."""
+
+    start: Bound
+    end: Bound
+    of_labels: bool
+
+
+def after_directory(directory: bytes) -> bytes:
+    """Return the first place after a result of `Directories` and all that it stands for."""
+    return directory + (b"\xff" if directory.endswith(b"/") else b"\0")
+
+
+class Measure(ReadRequest, frozen=True, tag="measure"):
+    """Adds up the next rows of a snapshot whose keys are in a range, and end with `suffix` or do not.
+
+    `position` is 0 at first. It and `start` then come from the last answer's `following`.
+    """
+
+    snapshot: Token
+    start: Bound
+    end: Bound
+    position: Annotated[int, Meta(ge=0, le=1 << 62)]
+    suffix: Bound
+    has_suffix: bool
+    label: Bound
+    largest: Annotated[int, Meta(ge=0, le=MAX_KEYS)]
+
+
+class Measured(NamedTuple):
+    """The answer to `Measure`.
+
+    Attributes:
+        labelled: How many of the rows have a label that begins with the request's.
+        largest: The sizes and the keys of the largest rows.
+        following: The `start` and the `position` of the next request, unless this was the last.
+    """
+
+    rows: int
+    labelled: int
+    size: int
+    largest: Sequence[tuple[int, bytes]]
+    following: tuple[bytes, int] | None
+
+
 class NextChange(ReadRequest, frozen=True, tag="next_change"):
     keys: Annotated[tuple[Key, ...], Meta(min_length=1, max_length=8)]
     after: Count | None
@@ -467,7 +512,7 @@ REQUESTS: tuple[type[Request], ...] = (
     View, GetStatus, Get, Scan, Labelled, Barrier, Totals, NextChange, Changes, AwaitRow, LabelChanges, AwaitLabels,
     Download, Check, Repair, OpenSnapshot, SnapshotPage, CloseSnapshot, GetForUpdate, Upload, Spread, Write, Deliver,
     Fetch, Pull, Inspect, GetValue, GetHash, Scrub, Verify, Rebuild, SkipTo, HandOver, Reconfigure, Introduce, Found,
-    Reset, Intent, Release, RaiseLevel,
+    Reset, Intent, Release, RaiseLevel, Directories, Measure,
 )  # fmt: skip
 _decode = msgspec.msgpack.Decoder[Request](Union[REQUESTS]).decode  # noqa: UP007  # `|` takes no tuple
 _decode_delivered = msgspec.msgpack.Decoder(Delivered).decode

@@ -8,6 +8,7 @@ from itertools import repeat
 
 from laila.codec import Buffer
 from laila.coordination.lock_queue import LOCK_SPACES
+from laila.coordination.survey import Survey
 from laila.coordination.table import (
     ANY_VERSION,
     APPLICATION_SEPARATOR,
@@ -20,14 +21,15 @@ from laila.coordination.table import (
 from laila.replication.batch import Batch, Value
 from laila.replication.client import Client
 from laila.replication.commands import ABSENT, FILE, FILE_SUFFIX, Row
+from laila.replication.commands import ROW as ROW
 from laila.replication.leader_wait import LeaderWait
 from laila.replication.loading import Allocate
 from laila.replication.protocol import ANY, AwaitRow, GetStatus
+from laila.replication.surveys import applications_on, survey_replicas
 from laila.system.memory import buffers
+from laila.system.name_rules import is_application_name
 from laila.system.runtime.subscriptions import Subscription, Wake
 
-ROW = b"r"
-"""Begins the key of every row that is not an artifact."""
 _UPKEEP = ("certificates", "plain", "removed", *LOCK_SPACES)
 """These small rows may use a disk's reserve, because locks, a removal and a rotation of the secret need them."""
 
@@ -104,6 +106,12 @@ class ReplicaTable(DirectTable):
         prefix = f"{space}{APPLICATION_SEPARATOR}"
         keys = self._client().scan(ROW + prefix.encode(), lambda row: table_key(row.key))
         return sorted({key.removeprefix(prefix).partition("/")[0] for key in keys})
+
+    def application_names(self) -> list[str]:
+        return sorted(filter(is_application_name, applications_on(self._client())))
+
+    def survey(self, application: str, largest: int = 0) -> Survey:
+        return survey_replicas(self._client(), application, largest)
 
     def subscribe(
         self, key: str, version: str | None, seconds: float, wake: Wake, *, patient: bool = False

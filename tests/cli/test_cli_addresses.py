@@ -111,7 +111,7 @@ def test_commands_that_read_create_nothing(
     before = place.content()
     for words in (backup, *map(str.split, READING)):
         assert command(*words, "--store", place.address) == 1
-        assert "there is no store at" in capsys.readouterr().err
+        assert re.search("there is no store at|the pool has these: shops", capsys.readouterr().err)
     assert (place.content(), (tmp_path / "backups").exists()) == (before, False)
 
     with SharedArtifactStore(place.storage) as store:

@@ -31,11 +31,14 @@ from itertools import chain
 from typing import Any, ClassVar, NamedTuple
 
 from laila.codec import Encoded
+from laila.coordination.survey import Amount, StoredItem, Survey
 from laila.errors import Corrupt
+from laila.pools.applications import RecordPlace
 from laila.pools.backend import (
     BatchRemoving,
     PoolIdentity,
     Searchable,
+    Surveyed,
     Tagged,
     TagListing,
     Usage,
@@ -48,6 +51,7 @@ from laila.pools.backends import postgres_sql as sql
 from laila.pools.backends.name_index import indexed_name, name_range
 from laila.pools.backends.server import ServerBackend, ServerOptions, system_reason
 from laila.pools.base import Pool, PoolCapabilities
+from laila.pools.ids import SELECTOR
 from laila.pools.record_format import pack, packed_size, unpack
 from laila.pools.store_binding import ID_KEY
 from laila.servers.postgres_address import PostgresAddress
@@ -81,6 +85,8 @@ _MAX_NOTIFIED = 100  # ids in one notification, whose payload is limited to 8000
 _LOCK_RETRY = 0.25  # seconds
 _LISTENER_CHECK = 10.0  # seconds between two checks that another listener, which has the lock, has not died
 _GROUP = 500  # entries per SELECT statement
+_NAMES_PER_LOOK = 50
+_MAX_LOOKS = 200  # into the index of names, after which a pass over all records is quicker
 _REASONS = {
     "53100": "ENOSPC", "53200": "ENOMEM", "53300": "EAGAIN", "25006": "EROFS", "42501": "EACCES", "57014": "ETIMEDOUT",
     "55P03": "ETIMEDOUT", "40001": "EBUSY", "40P01": "EBUSY", "58030": "EIO", "3D000": "ENOENT", "42P01": "ENOENT",
@@ -145,7 +151,7 @@ class PostgresPool(Pool):
         self.server = self.backend.server
 
 
-class PostgresBackend(ServerBackend, BatchRemoving, Searchable, Tagged, TagListing):
+class PostgresBackend(ServerBackend, BatchRemoving, Searchable, Surveyed, Tagged, TagListing):
     def __init__(self, options: ServerOptions) -> None:
         timeout = options.timeout
         self._sessions = PostgresSessions(
@@ -279,6 +285,38 @@ class PostgresBackend(ServerBackend, BatchRemoving, Searchable, Tagged, TagListi
             "SELECT count(*), coalesce(sum(size), 0)::bigint FROM laila_records WHERE pool = $1 AND id <> $2"
         )
         return Usage(*map(int, self._query("count", totals, self.name, _ID_ROW)[0]))
+
+    def applications(self) -> set[str]:
+        found = set()
+        start = b""
+        for _ in range(_MAX_LOOKS):
+            records = self._names_after(start)
+            owners = [RecordPlace.of(key).application for _, key in records]
+            found.update(owners)
+            if len(records) < _NAMES_PER_LOOK:
+                return found
+            start = records[-1][0]
+            if owners[-1]:  # the other records of this application or space tell nothing new
+                start = start.partition(b"/")[0] + b"/\xff"
+            elif start == records[0][0]:
+                break
+            else:  # a record of an application may have the same name
+                start = max(name for name, _ in records if name != start)
+        return {_text(name) for (name,) in self._query("list", sql.APPLICATIONS, self.name, _ID_ROW)}
+
+    def _names_after(self, start: bytes) -> list[tuple[bytes, str]]:
+        rows = self._confirmed_query("list", None, sql.NAMES_AFTER, start, _NAMES_PER_LOOK)
+        return [(bytes(name), _text(key)) for name, key in rows]
+
+    def survey(self, application: str, largest: int) -> Survey:
+        owner = _ID_ROW, application.encode()
+        rows = self._confirmed_query("count", None, sql.amounts(application), *owner, SELECTOR)
+        survey = Survey({_text(space): Amount(number, size) for space, number, size in rows}, [])
+        if rows and largest:
+            report_progress(SYSTEM.now())
+            for size, key in self._confirmed_query("list", None, sql.largest(application), *owner, largest):
+                survey.largest.append(StoredItem(size, RecordPlace.of(_text(key)).space, _text(key)))
+        return survey
 
     def probe(self) -> None:
         self._prepare()

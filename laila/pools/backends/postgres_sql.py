@@ -74,6 +74,55 @@ FIRST_CHUNK = (
 )
 NEXT_CHUNK = "SELECT data FROM laila_chunks WHERE pool = $1 AND id = $2 AND number = $3"
 
+# -- surveys, which take keys apart as applications.py does. Here $2 is the id of a record to leave out.
+
+_IS_ROW = "(substring(key FOR 6) = 'laila-' AND substring(key FROM length(key) - 9) = '@table_row')"
+_IS_APPLICATION_ENTRY = "substring(key FROM length(key) - 17) = '@application_entry'"
+_DIRECTORY = "split_part(encode(substring(key FOR 256), 'escape'), '/', 1)"
+_APPLICATION = (
+    f"CASE WHEN {_IS_APPLICATION_ENTRY} THEN {_DIRECTORY} "
+    f"WHEN {_IS_ROW} THEN split_part({_DIRECTORY}, '@', 2) ELSE '' END"
+)
+_SPACE = f"CASE WHEN {_IS_ROW} THEN split_part(substring({_DIRECTORY} FROM 7), '@', 1) ELSE '' END"
+_RECORDS = "FROM laila_records WHERE pool = $1 AND id <> $2"
+NAMES_AFTER = (
+    "SELECT name, key FROM laila_records WHERE pool = $1 AND name <> '' AND name > $2 ORDER BY name LIMIT $3"
+)
+APPLICATIONS = (
+    f"SELECT convert_to(owner, 'UTF8') FROM (SELECT DISTINCT {_APPLICATION} AS owner {_RECORDS}) AS found"
+)
+
+
+def _records_of(application: str) -> str:
+    """Return the source of an application's records, whose name is $3. It lets the server use the index of names."""
+    if not application:
+        return f"{_RECORDS} AND NOT {_IS_APPLICATION_ENTRY} AND convert_to({_APPLICATION}, 'UTF8') = $3"
+    return (
+        f"{_RECORDS} AND name <> '' AND ("
+        f"(name >= $3 || '/'::bytea AND name < $3 || '0'::bytea AND {_IS_APPLICATION_ENTRY}) OR "
+        f"(name >= 'laila-' AND name < 'laila.' AND {_IS_ROW} AND convert_to({_APPLICATION}, 'UTF8') = $3))"
+    )
+
+
+def amounts(application: str) -> str:
+    """Return the query for each space's name, count and bytes. $4 is the pattern of the keys that have a selector."""
+    own_key = "substring(key FOR length(key) - 18)" if application else "key"
+    is_counted = (
+        f"CASE WHEN position('@' IN {own_key}) = 0 OR {_IS_ROW} THEN true "
+        f"ELSE encode({own_key}, 'escape') !~ $4::text END"
+    )
+    return (
+        f"SELECT convert_to(space, 'UTF8'), number, size FROM ("
+        f"SELECT {_SPACE} AS space, count(*) FILTER (WHERE {is_counted}) AS number, sum(size)::bigint AS size "
+        f"{_records_of(application)} GROUP BY 1) AS found"
+    )
+
+
+def largest(application: str) -> str:
+    """Return the query for the sizes and the keys of the $4 largest records."""
+    return f"SELECT size, key {_records_of(application)} ORDER BY size DESC LIMIT $4"
+
+
 # -- markers
 
 EVERY_ENTRY = bytes(32)

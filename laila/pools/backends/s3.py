@@ -40,13 +40,16 @@ from typing import Any, ClassVar
 from urllib.parse import quote, unquote, urlencode, urlsplit
 
 from laila.codec import Encoded
+from laila.coordination.survey import Survey
 from laila.errors import BadConfig, Corrupt, StorageError
+from laila.pools.applications import RecordPlace, survey_records
 from laila.pools.backend import (
     MAX_KEY_BYTES,
     BatchRemoving,
     DatedListing,
     PoolIdentity,
     Searchable,
+    Surveyed,
     Tagged,
     TagListing,
     Usage,
@@ -59,7 +62,7 @@ from laila.pools.backend import (
 )
 from laila.pools.backends import s3_races
 from laila.pools.backends.s3_client import TEMPORARY_REFUSALS, new_client, retry_delay
-from laila.pools.backends.s3_listing import MAX_PARALLEL, Listed, ListingCheck, listing
+from laila.pools.backends.s3_listing import MAX_PARALLEL, Listed, ListingCheck, Skip, listing
 from laila.pools.backends.server import ServerBackend, ServerOptions, system_reason
 from laila.pools.base import Pool, PoolCapabilities
 from laila.pools.expiry import recent_time
@@ -230,7 +233,7 @@ class S3Pool(Pool):
         self.bucket = self.backend.bucket
 
 
-class S3Backend(ServerBackend, BatchRemoving, DatedListing, Searchable, Tagged, TagListing):
+class S3Backend(ServerBackend, BatchRemoving, DatedListing, Searchable, Surveyed, Tagged, TagListing):
     durability = "depends on the server"
     peeks_cheaply = True
     writes_in_order = False
@@ -403,14 +406,43 @@ class S3Backend(ServerBackend, BatchRemoving, DatedListing, Searchable, Tagged, 
 
     def tags_named(self, prefix: str) -> Iterator[tuple[str, str]]:
         require_open(self)
-        objects = ((one["Key"].removeprefix(self._prefix), _tag(one)) for one in self._list())
-        while tags := dict(islice(objects, 1000)):
-            hashed = [name for name in tags if name.endswith(HASHED_SUFFIX)]
+        return ((key, _tag(listed)) for key, listed in self._with_keys(self._list()))
+
+    def _with_keys(self, objects: Iterator[Listed]) -> Iterator[tuple[str, Listed]]:
+        while named := {one["Key"].removeprefix(self._prefix): one for one in islice(objects, _PAGE)}:
+            hashed = [name for name in named if name.endswith(HASHED_SUFFIX)]
             inside = dict(zip(hashed, self._each(self._key_inside, hashed), strict=True))
-            for name, tag in tags.items():
+            for name, listed in named.items():
                 key = inside[name] if name in inside else decode_file_name(name, MAX_NAME)
                 if key is not None:
-                    yield key, tag
+                    yield key, listed
+
+    def applications(self) -> set[str]:
+        return {RecordPlace.of(key).application for key, _ in self._sizes_of(None)}
+
+    def survey(self, application: str, largest: int) -> Survey:
+        return survey_records(self._sizes_of(application), application, largest)
+
+    def _sizes_of(self, application: str | None) -> Iterator[tuple[str, int]]:
+        """Yield the keys and sizes of all records of this application, and of some of each other one.
+
+        The name of a long key is its hash, so those records are not beside the others of their application.
+        """
+        require_open(self)
+
+        def next_start(last: Listed) -> str | None:
+            key = decode_file_name(last["Key"].removeprefix(self._prefix), MAX_NAME)
+            if key is None or last["Size"] == len(_TOMBSTONE) or application == "":
+                return None
+            if RecordPlace.of(key).application in ("", application):
+                return None
+            return (
+                self._prefix
+                + file_name(f"{key.partition('/')[0]}/".encode()).removesuffix(RECORD_SUFFIX)
+                + "~"
+            )
+
+        return ((key, listed["Size"]) for key, listed in self._with_keys(self._list(skip=next_start)))
 
     def measure(self, *, sizes: bool) -> Usage:
         lengths = [listed["Size"] for listed in self._list()]
@@ -533,11 +565,13 @@ class S3Backend(ServerBackend, BatchRemoving, DatedListing, Searchable, Tagged, 
             return {"Metadata": {}}, b""  # an empty object is damaged, but it exists and can be deleted
         return None
 
-    def _list(self, start: str = "", *, tombstones: bool = False) -> Iterator[Listed]:
+    def _list(
+        self, start: str = "", *, tombstones: bool = False, skip: Skip | None = None
+    ) -> Iterator[Listed]:
         """Yield the listing of every entry's object whose name, after the pool's prefix, begins with `start`."""
         with self._translate_errors("list"):
             client = self._client()
-            objects = listing(client, self.bucket, self._prefix + start)
+            objects = listing(client, self.bucket, self._prefix + start, skip)
             hidden = self._name(ID_KEY.encode())
             records = (listed for listed in objects if listed["Key"].endswith((RECORD_SUFFIX, HASHED_SUFFIX)))
             entries = (listed for listed in records if listed["Key"] != hidden)

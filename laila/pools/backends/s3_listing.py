@@ -8,11 +8,12 @@ versioning, the first answer does.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
 from itertools import groupby, islice
 from typing import Any
 
+from laila.system.runtime.activity import checkpoint
 from laila.system.runtime.concurrency import in_parallel
 
 MAX_PARALLEL = 8
@@ -22,12 +23,22 @@ _MAX_REMEMBERED = 200_000
 
 Listed = Mapping[str, Any]
 """An object in a listing, with its `Key`, `Size`, `ETag` and `LastModified`."""
+Skip = Callable[[Listed], str | None]
+"""Takes the last object of a page, and may return a later name after which the listing continues."""
 
 
-def listing(client: Any, bucket: str, prefix: str) -> Iterator[Listed]:
+def listing(client: Any, bucket: str, prefix: str, skip: Skip | None = None) -> Iterator[Listed]:
     """Yield what the server lists. Objects with a further slash in their names belong to others, and are left out."""
-    for page in client.get_paginator("list_objects_v2").paginate(Bucket=bucket, Prefix=prefix, Delimiter="/"):
-        yield from page.get("Contents", ())
+    paginator = client.get_paginator("list_objects_v2")
+    pages = iter(paginator.paginate(Bucket=bucket, Prefix=prefix, Delimiter="/"))
+    while (page := next(pages, None)) is not None:
+        objects = page.get("Contents", ())
+        yield from objects
+        if skip is None or not page.get("IsTruncated"):
+            continue
+        checkpoint()
+        if objects and (start := skip(objects[-1])) and start > objects[-1]["Key"]:
+            pages = iter(paginator.paginate(Bucket=bucket, Prefix=prefix, Delimiter="/", StartAfter=start))
 
 
 class ListingCheck:

@@ -48,6 +48,7 @@ from laila.replication.member.retention import SNAPSHOT, WRITE, ValueLease
 from laila.replication.member.status import creation_refusal, status_of, view_of
 from laila.replication.member.tasks import Task
 from laila.replication.member.turns import Turns
+from laila.replication.storage import measures
 from laila.replication.storage.snapshots import Snapshot, snapshot_ended
 from laila.replication.storage.table import Reader, Rows, TableDamaged
 from laila.replication.storage.values import Values, read_part
@@ -485,6 +486,16 @@ class Requests:
 
     def _totals(self, reply: Reply, request: protocol.Totals) -> None:
         self._member.lead().read(reply, None, lambda: dict(self._table.header.totals))
+
+    def _directories(self, reply: Reply, request: protocol.Directories) -> Task[Any]:
+        def read(table: Reader) -> Rows:
+            return measures.directories(table, request.start, request.end, of_labels=request.of_labels)
+
+        return self._read(b"", (), read)
+
+    def _measure(self, reply: Reply, request: protocol.Measure) -> Task[Any]:
+        measure = partial(measures.measure, request=request)
+        return self._read_snapshot(request.snapshot, lambda snapshot: snapshot.read(measure))
 
     async def _next_change(self, reply: Reply, request: protocol.NextChange) -> Any:
         def read() -> Change | str | None:
