@@ -12,7 +12,7 @@ from laila.codec import Buffer
 from laila.connection.pool_nodes import Node, PoolNodes, result_of
 from laila.coordination.lock_queue import NAMED_LOCKS, LockAnswers, LockCall, Reply, Submission
 from laila.coordination.survey import Survey
-from laila.coordination.table import StoredRow, Table, TableInfo, Waiters
+from laila.coordination.table import RowWrite, StoredRow, Table, TableInfo, Waiters
 from laila.entries.lock_operations import lock_request
 from laila.entries.table_operations import MAX_KEYS, TABLE_SERVICE, TableRequest
 from laila.errors import BadConfig, DeadlineExceeded, LailaError, PeerLost, StorageError
@@ -141,6 +141,14 @@ class NodeTable(Table):
                 node = view._replace(nodes=others).pick()
             else:
                 return written
+
+    def has_transactions(self) -> bool:
+        return self._is_direct()
+
+    def write_all(self, writes: Sequence[RowWrite]) -> bool:
+        if self._nodes().require(create=True).replicas is not None:
+            return self._replicas.write_all(writes)
+        return super().write_all(writes)
 
     def delete(self, key: str, version: str) -> bool:
         if self._is_direct():

@@ -15,7 +15,7 @@ from laila.connection.detached import run_detached
 from laila.connection.retries import LARGE_WRITE, MAX_OUTAGE, retry_pauses
 from laila.coordination.lock_queue import LockCall, Reply, Submission
 from laila.coordination.survey import Survey
-from laila.coordination.table import ListedRow, StoredRow, Table, TableInfo
+from laila.coordination.table import ListedRow, RowWrite, StoredRow, Table, TableInfo
 from laila.errors import Closed, LailaError, OutcomeUnknown, StorageError, Unreachable
 from laila.pools.backend import MAYBE_CHANGED, is_transient, may_have_run
 from laila.system.runtime import deadlines, interrupts, reentry
@@ -120,6 +120,24 @@ class RetryingTable(Table):
         )
         if written is not None or not doubts:
             return written
+        return self._own_version(RowWrite(key, version, value, summary), doubts)
+
+    def has_transactions(self) -> bool:
+        return self._repeat(self._table.has_transactions)
+
+    def write_all(self, writes: Sequence[RowWrite]) -> bool:
+        if not self.has_transactions():
+            return super().write_all(writes)
+        doubts: list[LailaError] = []
+        size = sum(len(write.value or b"") for write in writes)
+        is_written = self._repeat(partial(self._table.write_all, writes), doubts, size=size)
+        if is_written or not doubts:
+            return is_written
+        return bool(self._own_version(writes[-1], doubts))
+
+    def _own_version(self, write: RowWrite, doubts: list[LailaError]) -> str:
+        """Return the version that an attempt without an answer has given its row. Raises Overwritten."""
+        key, _, value, summary = write
         (row,) = self._repeat(partial(self._table.get, [key]), doubts)
         if row is None or row.summary != summary or row.value != value:
             raise Overwritten(

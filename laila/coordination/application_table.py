@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from laila.codec import Buffer
 from laila.coordination.lock_queue import LockCall, Reply, Submission
 from laila.coordination.survey import Survey
-from laila.coordination.table import APPLICATION_SEPARATOR, ListedRow, StoredRow, Table, TableInfo
+from laila.coordination.table import APPLICATION_SEPARATOR, ListedRow, RowWrite, StoredRow, Table, TableInfo
 from laila.servers.server_address import with_application
 from laila.system.name_rules import is_application_name
 
@@ -107,6 +107,12 @@ class ApplicationTable(Table):
 
     def put(self, key: str, version: str | None, value: Buffer = b"", summary: bytes = b"") -> str | None:
         return self._table.put(self._key(key), version, value, summary)
+
+    def has_transactions(self) -> bool:
+        return self._table.has_transactions()
+
+    def write_all(self, writes: Sequence[RowWrite]) -> bool:
+        return self._table.write_all([write._replace(key=self._key(write.key)) for write in writes])
 
     def delete(self, key: str, version: str) -> bool:
         return self._table.delete(self._key(key), version)

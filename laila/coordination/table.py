@@ -72,6 +72,15 @@ class StoredRow(NamedTuple):
     value: Buffer = b""
 
 
+class RowWrite(NamedTuple):
+    """The arguments of `Table.put`. With None as the `value`, the row is deleted, if there is one."""
+
+    key: str
+    version: str | None
+    value: Buffer | None = b""
+    summary: bytes = b""
+
+
 class ListedRow(NamedTuple):
     """A row's name, and the hints that a listing gives about it.
 
@@ -202,6 +211,23 @@ class Table(Closable):
     def persist[T](self, call: Callable[[], T]) -> T:
         """Make a call on this table, and repeat it during an outage if the table does so with its own."""
         return call()
+
+    def has_transactions(self) -> bool:
+        """Return whether `write_all` is atomic, and takes one request."""
+        return False
+
+    def write_all(self, writes: Sequence[RowWrite]) -> bool:
+        """Make writes to different rows, the last of which is a put. Return False if a condition fails.
+
+        Without transactions they are made in order, and those before the failed one stay.
+        """
+        for key, version, value, summary in writes:
+            if value is None:
+                if not self.delete(key, version or ANY_VERSION) and version != ANY_VERSION:
+                    return False
+            elif self.put(key, version, value, summary) is None:
+                return False
+        return True
 
     def status_bytes(self, keys: Sequence[str]) -> list[int | None]:
         """Return the status byte of each row, or 0 if its summary is empty. Many rows need only a few requests."""

@@ -14,6 +14,7 @@ from laila.coordination.table import (
     APPLICATION_SEPARATOR,
     FILE_SPACE,
     DirectTable,
+    RowWrite,
     StoredRow,
     TableInfo,
     space_of,
@@ -90,6 +91,21 @@ class ReplicaTable(DirectTable):
         batch.put(replica_key(key), Value([value]), summary=summary)
         result = self._client().commit(batch, frees_space=space_of(key) in _UPKEEP)
         return None if result is None else str(result.revision)
+
+    def has_transactions(self) -> bool:
+        return True
+
+    def write_all(self, writes: Sequence[RowWrite]) -> bool:
+        batch = Batch()
+        for key, version, value, summary in writes:
+            if (condition := _conditional(key, version)) is None:
+                return False
+            batch.comparisons += condition.comparisons
+            if value is None:
+                batch.delete(replica_key(key))
+            else:
+                batch.put(replica_key(key), Value([value]), summary=summary)
+        return self._client().commit(batch) is not None
 
     def delete(self, key: str, version: str) -> bool:
         if (batch := _conditional(key, version)) is None:
