@@ -66,7 +66,7 @@ class _Host:
         self._transport = transport
         self.place = os.path.realpath(root)
         self.now = time.monotonic
-        self.wall = time.time
+        self.wall = transport.wall
         self.randint = jitter.randint
 
     def send(self, address: str, request: Request, done: Reply) -> None:
@@ -114,6 +114,10 @@ class LocalTransport:
         for address in listed:
             self._add(address)
         _transports.add(self)
+
+    def wall(self) -> float:
+        """Return the Unix time by which the members expire rows."""
+        return time.time()
 
     def to_leader(self, request: Request, deadline: float) -> Any:
         if isinstance(request, Changes) and request.wait:
@@ -437,13 +441,18 @@ class LocalTransport:
         deadline = time.monotonic() + timeouts.LONG_POLL
         while self._last_change <= revision and not self._closed and time.monotonic() < deadline:
             time.sleep(timeouts.TICK / 2)
-            # A follower may not know yet that an anchor holds an expired row.
-            if any(one.raft.leader and one.machine.next_due <= time.time() for _, one in self._members()):
+            if self._has_news(known):
                 break
-            with contextlib.suppress(OSError):
-                paths = (Path(address, ".laila", "lock") for address in list(self._open))
-                if any(path.read_bytes()[_TOKEN:] not in (known, b"") for path in paths):
-                    break
+
+    def _has_news(self, known: bytes) -> bool:
+        """Whether a row is due, or the lock files have another token for the rows than `known`."""
+        # A follower may not know yet that an anchor holds an expired row.
+        if any(one.raft.leader and one.machine.next_due <= self.wall() for _, one in self._members()):
+            return True
+        with contextlib.suppress(OSError):
+            paths = (Path(address, ".laila", "lock") for address in list(self._open or self.listed))
+            return any(path.read_bytes()[_TOKEN:] not in (known, b"") for path in paths)
+        return False
 
     # -- which directories --
 
