@@ -26,6 +26,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from laila.agents.directory import AgentDirectory
 from laila.agents.leases import Holdings
 from laila.agents.liveness import Heartbeat, HeartbeatThread
+from laila.agents.notices import Notices
 from laila.agents.on_volume import VolumeStorage
 from laila.agents.prepared_release import PreparedRelease, storage_opener
 from laila.agents.records import (
@@ -51,6 +52,7 @@ from laila.errors import (
     ArtifactError,
     ArtifactNotFound,
     BadValue,
+    Busy,
     Closed,
     Denied,
     LailaError,
@@ -214,6 +216,7 @@ class DistributedAgent(AgentDirectory):
         self._holdings = Holdings(self._storage, self.expiry)
         self._open_in_keeper = storage_opener(self._storage, shared_path, secret, locks)
         self._releases = Watch(self._leases.next_release, clock)
+        self._notices = Notices(self._storage)
         self._workers: set[Worker] = set()
 
     # -- registration and heartbeats ---------------------------------------------------------------------
@@ -687,11 +690,106 @@ class DistributedAgent(AgentDirectory):
     # -- cleaning up -------------------------------------------------------------------------------------
 
     @_interruptible
-    def remove_tasks(self, status: str, *, older_than: float | None = None) -> list[str]:
+    def remove_task(self, task_id: str) -> bool:
+        """Durably remove one task with its result, whatever its age, unless a worker holds it.
+
+        The workers that have come to it do not repeat it. One that is given its name later takes it for a new task.
+
+        Example:
+            >>> import tempfile
+            >>> from laila.agents import DistributedAgent
+            >>> with DistributedAgent("worker-1", tempfile.mkdtemp()) as agent:
+            ...     published = agent.publish_result("task-001", {})
+            ...     agent.remove_task("task-001"), agent.get_result("task-001")
+            (True, None)
+
+        Args:
+            task_id: The task's name.
+
+        Returns:
+            Whether there was such a task.
+
+        Raises:
+            Busy: A worker holds the task. Nothing was changed.
+            UntrustedSigner: Its result was signed under another secret, so others may need it. Nothing was changed.
+            BadName: `task_id` is not a valid name.
+            LockError: The lock timed out, was lost or is unavailable. It is safe to call this again.
+            StorageError: The storage cannot be used.
+        """
+        self._require_open()
+        return bool(self._remove_named([check_name("task", task_id)]))
+
+    @_interruptible
+    def rerun_task(self, task_id: str) -> bool:
+        """Discard a task's result or its failed attempts, so that it runs again, unless a worker holds it.
+
+        A running worker that was given its name takes it up again; otherwise the next `run` with that name does. From
+        now on, `wait_result` waits for the new result.
+
+        Example:
+            >>> import tempfile
+            >>> from laila.agents import DistributedAgent
+            >>> with DistributedAgent("worker-1", tempfile.mkdtemp()) as agent:
+            ...     first = agent.run(lambda task: {"rate": 1}, ["rates"])
+            ...     found = agent.rerun_task("rates")
+            ...     second = agent.run(lambda task: {"rate": 2}, ["rates"])
+            ...     agent.get_result("rates")["result"]
+            {'rate': 2}
+
+        Args:
+            task_id: The task's name.
+
+        Returns:
+            Whether anything was stored for the task. The workers are told in any case, so the call can be repeated.
+
+        Raises:
+            Busy: A worker holds the task. Nothing was changed.
+            UntrustedSigner: Its result was signed under another secret, so others may need it. Nothing was changed.
+            BadName: `task_id` is not a valid name.
+            LockError: The lock timed out, was lost or is unavailable. It is safe to call this again.
+            StorageError: The storage cannot be used.
+        """
+        self._require_open()
+        was_stored = self._tasks.remove_unless_held(check_name("task", task_id))
+        self._notices.announce_rerun(task_id)
+        self._leases.announce_release()
+        self._remove_old_notices()
+        return was_stored
+
+    def _remove_named(self, task_ids: list[str]) -> list[str]:
+        """Remove all of these tasks that can be removed, and return them. Then raise the error of any other."""
+        self._notices.announce_removal(task_ids)
+        self._notices.withdraw_reruns(set(task_ids))
+        removed = []
+        refusals: list[LailaError] = []
+        for task_id in task_ids:
+            try:
+                if self._tasks.remove_unless_held(task_id):
+                    removed.append(task_id)
+            except (Busy, UntrustedSigner) as refusal:
+                refusals.append(refusal)
+        self._remove_old_notices()
+        if refusals:
+            if len(task_ids) > 1:
+                refusals[0].message += f" (tasks removed: {len(removed)}; left: {len(refusals)})"
+            raise refusals[0]
+        return removed
+
+    def _remove_old_notices(self) -> None:
+        now = self._clock.refresh()  # first, so that a worker that starts meanwhile misses no notice
+        horizon = self._leases.horizon(self._expiries_of)
+        self._notices.remove_until(now if horizon is None else min(now, horizon))
+
+    @_interruptible
+    def remove_tasks(
+        self, status: str | None = None, *, older_than: float | None = None, prefix: str | None = None
+    ) -> list[str]:
         """Durably remove old finished tasks with their results, or failed ones. They can then be claimed again.
 
         Whatever their age, finished tasks stay while a live worker's `run` may still come to them.
         A task with an untrusted result stays, with a warning, unless this agent has a secret and its signer had none.
+
+        With a `prefix` instead of a status, it does what `remove_task` does for each task whose name begins with that.
 
         Example:
             >>> import tempfile
@@ -705,17 +803,32 @@ class DistributedAgent(AgentDirectory):
             status: "finished" or "failed".
             older_than: Spare the tasks that have ended within this many seconds. Defaults to a day for finished tasks,
                 so that their results can be read, and to 0 for failed ones.
+            prefix: The beginning of the names, such as that of one customer's tasks. It takes no other argument.
 
         Returns:
             The names of the removed tasks.
 
         Raises:
-            BadValue: `status` is neither of the two, or `older_than` is negative.
+            BadValue: `status` is neither of the two, `older_than` is negative, or `prefix` is empty.
+            Busy: A worker holds a task with the `prefix`. The others were removed.
+            UntrustedSigner: A task with the `prefix` was finished under another secret. The others were removed.
             LockError: The lock timed out, was lost or is unavailable. It is safe to call this again.
             StorageError: The directory cannot be used.
         """
         self._require_open()
-        if status not in (Status.FINISHED, Status.FAILED):
+        if prefix is not None:
+            if status is not None or older_than is not None:
+                raise BadValue(
+                    "prefix= removes tasks whatever their status and age; leave out the other arguments"
+                )
+            if not isinstance(prefix, str) or not prefix:  # as from a variable that is not set
+                raise BadValue(
+                    f"prefix= takes the beginning of the names of the tasks to remove, not {prefix!r}"
+                )
+            return self._remove_named(
+                [name for name in self._storage.logs.task_ids() if name.startswith(prefix)]
+            )
+        if status is None or status not in (Status.FINISHED, Status.FAILED):
             raise BadValue(
                 f"the status of the tasks to remove must be 'finished' or 'failed', not {status!r}"
             )
@@ -756,6 +869,7 @@ class DistributedAgent(AgentDirectory):
             StorageError: The directory cannot be used.
         """
         min_age = _check_seconds("older_than", older_than, 0.0, _MAX_AGE)
+        self._remove_old_notices()
         holders = {task["agent_id"] for task in self.tasks()}
         agents = self._registry.removable()
         self._leases.remove_expired({agent["agent_id"]: agent["expiry"] for agent in agents}, holders)

@@ -290,7 +290,7 @@ class AgentDirectory(Closable):
         ):
             raise TaskFailed(
                 f"task {task_id!r} was given up after {task['failures'][-1]}. Fix the cause, "
-                f"{self._how_to_remove_failed()}, and start a worker"
+                f"and {self._how_to_rerun(task_id)}"
             )
         return wait, 0.0
 
@@ -316,10 +316,10 @@ class AgentDirectory(Closable):
             return stored.describe() | {"registered": True}  # the agent has just used that key
         return self._describe([stored])[0]
 
-    def _how_to_remove_failed(self) -> str:
+    def _how_to_rerun(self, task_id: str) -> str:
         if self._storage.argument is None:
-            return 'call an agent\'s remove_tasks("failed")'
-        return f"run {self._storage.argument.command('agents', '--remove', 'failed')}"
+            return f"call an agent's rerun_task({task_id!r})"
+        return f"run {self._storage.argument.command('task rerun', task_id)}"
 
 
 def _open_storage(

@@ -46,6 +46,7 @@ from laila.errors import (
     AlreadyPublished,
     ArtifactCorrupt,
     ArtifactError,
+    Busy,
     LockError,
     LockLost,
     StorageError,
@@ -524,13 +525,40 @@ class Tasks:
         task = self._read(task_id)
         if self._settle(task) is not status or _age(task, now) < min_age:
             return False
+        if (error := self._needed_by_others(task)) is not None:
+            log.warning("task %r was not removed, because others may need its result: %s", task_id, error)
+            return False
+        return self._logs.remove(task_id, task.log)
+
+    def remove_unless_held(self, task_id: str) -> bool:
+        """Remove a task whatever its status and age, and return whether it was stored.
+
+        A claim competes with the removal for the next place in the log, so no worker loses one. Raises Busy if the task
+        is running, and UntrustedSigner if others may need its result.
+        """
+        for _ in range(_MAX_APPENDS):
+            task = self._read(task_id)
+            if not task.log and task.public is None:
+                return False
+            if self._settle(task) is Status.RUNNING and task.holder is not None:
+                raise Busy(
+                    f"task {task_id!r} was left as it is, because agent {task.holder.agent_id!r} is working on it; "
+                    "try again when it has ended"
+                )
+            if (error := self._needed_by_others(task)) is not None:
+                raise error
+            if self._logs.remove(task_id, task.log):
+                return True
+        raise Busy(
+            f"task {task_id!r} has changed during each of {_MAX_APPENDS} attempts to remove it; try again"
+        )
+
+    def _needed_by_others(self, task: Task) -> UntrustedSigner | None:
+        """Return the error of a result that this agent may not remove, if the task has one."""
         for stored in task.results:
             if isinstance(stored.error, UntrustedSigner) and not self._outranks(stored):
-                log.warning(
-                    "task %r was not removed, because others may need its result: %s", task_id, stored.error
-                )
-                return False
-        return self._logs.remove(task_id, task.log)
+                return stored.error
+        return None
 
     def _outranks(self, untrusted: StoredResult) -> bool:
         """Whether this agent belongs to a cluster, and the signer of an untrusted result to none."""

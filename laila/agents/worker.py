@@ -15,23 +15,26 @@ many workers are idle, a result wakes few of them.
 Had a clean-up removed a finished task that was still on Bob's list, he would have taken it for a new one. So his lease
 has a *horizon*, and clean-up spares what has finished since then. For a list, that is when the run began. For an
 iterator it moves on with each look, as long as he is not behind the other workers.
+Whoever removes one task by its name, or has it run again, does not wait for that, and tells him instead (notices.py).
 """
 
 from __future__ import annotations
 
 import contextlib
 import logging
+import math
 import os
 import random
 import signal
 from collections import deque
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Container, Iterable, Mapping
 from dataclasses import dataclass
 from functools import partial
 from queue import Empty
 from typing import Any, NamedTuple
 
 from laila.agents.leases import Holdings
+from laila.agents.notices import MAX_ENDED, EndedTasks, Notices
 from laila.agents.records import Claim
 from laila.agents.sigterm import on_sigterm
 from laila.agents.storage import AgentStorage
@@ -61,7 +64,7 @@ class RunSummary(NamedTuple):
     """What has become of the tasks of one `DistributedAgent.run`.
 
     Attributes:
-        finished: How many have a result, from any worker.
+        finished: How many have got a result, from any worker, or were removed meanwhile.
         failed: How many were given up, have an invalid name, or were finished under another secret.
         pending: How many had not ended when the agent was closed.
         published: How many results this worker has published.
@@ -127,6 +130,12 @@ class Worker:
             self._pending = dict.fromkeys(check_name("task", task_id) for task_id in tasks)
         else:
             self._source = NameSource(iter(tasks), MAX_PENDING, self.wake)
+        self._notices = Notices(agent.storage)
+        self._ended = EndedTasks(max(MAX_ENDED, len(self._pending)))
+        self._known_reruns: Container[str] = ()
+        self._reruns_read_at = self._clock.now()
+        self._started: set[str] = set()
+        """The pending tasks that are known to have had a log since their names were last given."""
         self._newest = ""
         self._names_are_new = False
         """Whether the last name from the iterator was that of a new task, which this worker could claim."""
@@ -214,6 +223,8 @@ class Worker:
     def _take_names(self) -> bool:
         """Take the names that the iterator has yielded, as far as there is capacity. Return whether there were any."""
         names = [] if self._source is None else self._source.take(MAX_PENDING - len(self._pending))
+        if names:
+            self._end_finished()  # or else the news of a former task with such a name would end the new one
         for name in names:
             try:
                 self._newest = check_name("task", name)
@@ -222,6 +233,7 @@ class Worker:
                 self._warn("a task is skipped: %s", error)
             else:
                 self._pending.setdefault(name)
+                self._started.discard(name)
                 self._doubtful[name] = None
         return bool(names)
 
@@ -252,8 +264,11 @@ class Worker:
         if self._has_release:
             self._has_release = False
             self._pending = dict.fromkeys(self._pending)
+            self._reruns_read_at = -math.inf
         self._next_look = 0.0  # so that a look which fails is repeated
         agent.releases.arm()
+        if self._clock.now() >= self._reruns_read_at + agent.expiry:
+            self._take_reruns()
         if self._source is not None:
             settled_at = self._clock.now() - agent.expiry
             self._confirm(sum(published.published_at < settled_at for published in self._unconfirmed))
@@ -263,11 +278,45 @@ class Worker:
         if self._source is not None and (not self._source.has_names or self._newest in self._pending):
             self._set_horizon(min(began_at, self._unconfirmed[0].began_at) if self._unconfirmed else began_at)
 
+    def _take_reruns(self) -> None:
+        """Take up those of this run's tasks that somebody wants to run again."""
+        read_at = self._clock.now()
+        reruns = self._notices.reruns()
+        self._end_finished()  # or else the news of the former result would end the task again
+        for notice, task_id in reruns.items():
+            if notice not in self._known_reruns and (task_id in self._pending or self._reopen(task_id)):
+                self._pending[task_id] = None
+                self._started.discard(task_id)
+        self._known_reruns = reruns.keys()
+        self._reruns_read_at = read_at
+
+    def _reopen(self, task_id: str) -> bool:
+        """Stop counting a task as ended. Return False if this run has not ended it, or has forgotten that."""
+        status = self._ended.pop(task_id)
+        if status is Status.FINISHED:
+            self._finished -= 1
+        elif status is Status.FAILED:
+            self._failed -= 1
+        return status is not None
+
+    def _removed(self, task_ids: list[str]) -> set[str]:
+        """Return those of these tasks, which have had logs and are open now, that somebody has removed on purpose."""
+        announced = self._notices.removed(task_ids) if task_ids else []
+        if not announced:
+            return set()
+        logs = self._agent.storage.logs.read_many(announced)
+        return {task_id for task_id, log in zip(announced, logs, strict=True) if not log}
+
     def _look(self, task_ids: list[str]) -> float:
         """Find out what has become of some pending tasks. Return the monotonic time at which to look again."""
         agent = self._agent
         holders = {task_id: holder for task_id in task_ids if (holder := self._pending[task_id])}
         states = agent.look(task_ids, holders) if task_ids else {}
+        reopened = [
+            name for name, state in states.items() if name in self._started and state.status is Status.OPEN
+        ]
+        for task_id in self._removed(reopened):
+            states[task_id] = TaskState(Status.FINISHED)
         now = agent.storage.clock.now()
         seconds = agent.expiry
         for task_id, state in reversed(states.items()):
@@ -279,6 +328,7 @@ class Worker:
                 self._open.append(task_id)
             else:
                 self._pending[task_id] = state.holder
+                self._started.add(task_id)
                 seconds = min(seconds, (state.until - now) / 1000)
         self._position = len(self._open) - 1
         self._next_look = min(self._next_look, self._clock.now() + seconds)
@@ -300,12 +350,13 @@ class Worker:
         self._end_finished()  # or else the news of a lost result would end its task again
         task_ids = [published.task_id for published in list(self._unconfirmed)[:count]]
         states = self._agent.look(task_ids, {})
+        removed = self._removed([name for name, state in states.items() if state.status is Status.OPEN])
         for _ in task_ids:
             self._unconfirmed.popleft()
         for task_id, state in states.items():
-            if state.is_pending and task_id not in self._pending:
+            if state.is_pending and task_id not in self._pending and task_id not in removed:
                 self._warn("the storage has lost the result of task %r, so it runs again", task_id)
-                self._finished -= 1
+                self._reopen(task_id)
                 self._pending[task_id] = None
                 self._doubtful[task_id] = None
 
@@ -318,6 +369,8 @@ class Worker:
     def _end(self, task_id: str, status: Status) -> None:
         del self._pending[task_id]
         self._doubtful.pop(task_id, None)
+        self._started.discard(task_id)
+        self._ended.add(task_id, status)
         if status is Status.FINISHED:
             self._finished += 1
         else:
@@ -362,10 +415,12 @@ class Worker:
         if self._persist(lambda: agent.tasks.looks_finished(task_id)):
             self._end(task_id, Status.FINISHED)
         elif self._persist(partial(agent.claim_task, self, task_id)):
+            self._started.add(task_id)
             self._work_on(task_id)
             self._names_are_new = task_id == self._newest and task_id not in self._pending
             return
         else:
+            self._started.add(task_id)
             self._doubtful[task_id] = None
         self._jump()
 
@@ -449,7 +504,7 @@ class Worker:
         elif not self._watched[1].start():
             self._unwatch()
             self._has_news = True
-        if self._pending and not self._agent.releases.start():
+        if not self._agent.releases.start():
             self._has_release = True
         self._draw("waiting for other workers or a retry" if self._pending else "waiting for tasks", now=True)
         self._sleep(self._look_time() - self._clock.now())

@@ -1,4 +1,4 @@
-"""`laila agents` and `laila results`: the agents that share a directory or a pool, and their published results."""
+"""`laila agents`, `task` and `results`: the agents that share a directory or a pool, their tasks and their results."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from laila.agents.agent import DEFAULT_RESULT_AGE
 from laila.agents.directory import AgentDirectory
 from laila.artifacts import TrustSet
 from laila.cli.application_hints import application_hint, naming_applications, report_hint
-from laila.cli.command import command, option, trust_options
+from laila.cli.command import command, group, option, trust_options
 from laila.cli.identity import optional_secret
 from laila.cli.output import print_result, trust_set, when
 from laila.cli.storages import (
@@ -58,6 +58,19 @@ def _directory(arguments: argparse.Namespace) -> Iterator[tuple[AgentDirectory, 
         require_store(storage, keys["secret"])
         with AgentDirectory(storage, **keys) as directory, naming_applications(storage, keys["secret"]):
             yield directory, lambda: report_hint(arguments, application_hint(storage, keys["secret"]))
+
+
+@contextlib.contextmanager
+def _agent(arguments: argparse.Namespace) -> Iterator[DistributedAgent]:
+    """Yield an agent that may remove things. It does not register."""
+    with connected_storage(arguments, named_store(arguments)) as storage:
+        keys = _keys(arguments)
+        require_store(storage, keys["secret"])
+        with (
+            DistributedAgent("laila-agents", storage, locks=locks_of(arguments, storage), **keys) as agent,
+            naming_applications(storage, keys["secret"]),
+        ):
+            yield agent
 
 
 @command(
@@ -105,12 +118,7 @@ def _remove(arguments: argparse.Namespace) -> bool:
     """Remove what `--remove` names, and return whether there was any."""
     age = None if arguments.older_than is None else _parse_age(arguments.older_than)
     removed = {}
-    with (
-        connected_storage(arguments, named_store(arguments)) as storage,
-        DistributedAgent(
-            "laila-agents", storage, locks=locks_of(arguments, storage), **_keys(arguments)
-        ) as agent,
-    ):
+    with _agent(arguments) as agent:
         for status in ("finished", "failed"):
             if status in arguments.remove:
                 removed[status] = agent.remove_tasks(status, older_than=age)
@@ -138,6 +146,66 @@ def _parse_age(text: str) -> float:
     if age < 0:
         raise BadConfig(f"--older-than {text} is negative; give an age such as 90s, 30m, 12h or 7d")
     return age
+
+
+_LOCKS = option("--locks URL", "the agents' lock service, if they have one")
+_TASK_EXIT_CODES = "\n\nexit codes: 0 success; 1 no such task, or a worker holds it; 2 invalid arguments."
+
+
+@command(
+    "Remove a task with its result, whatever its age. A task that a worker holds stays as it is."
+    + _TASK_EXIT_CODES,
+    "examples:\n  laila task remove image-3\n  laila task remove --prefix customer-42. --json",
+    option("[TASK]", "the task's name"),
+    option("--prefix PREFIX", "remove all tasks whose names begin with this; there need not be any"),
+    *_COMMON,
+    _LOCKS,
+    summary="remove a task with its result",
+)
+def remove(arguments: argparse.Namespace) -> None:
+    if (arguments.task is None) == (arguments.prefix is None):
+        raise BadConfig("specify either one task or --prefix")
+    if arguments.prefix == "":  # as from a variable that is not set
+        raise BadConfig("an empty --prefix would remove every task; give a longer one")
+    with _agent(arguments) as agent:
+        if arguments.prefix is not None:
+            removed = agent.remove_tasks(prefix=arguments.prefix)
+        elif agent.remove_task(arguments.task):
+            removed = [arguments.task]
+        else:
+            raise _no_task(arguments.task, agent)
+    if not removed:
+        with _directory(arguments) as (_, explain_absence):
+            explain_absence()
+    print_result(
+        arguments, {"store": agent.shared_path, "removed": removed}, f"tasks removed: {len(removed)}"
+    )
+
+
+@command(
+    "Discard the result or the failed attempts of a task, so that it runs again. A running worker that was\n"
+    "given its name takes it up. A task that a worker holds stays as it is." + _TASK_EXIT_CODES,
+    "examples:\n  laila task rerun image-3 && laila results image-3 --wait 60",
+    option("TASK", "the task's name"),
+    *_COMMON,
+    _LOCKS,
+    summary="run a finished or failed task again",
+)
+def rerun(arguments: argparse.Namespace) -> None:
+    with _agent(arguments) as agent:
+        if not agent.rerun_task(arguments.task):
+            raise _no_task(arguments.task, agent)
+    text = f"task {plain(arguments.task)} runs again in a worker that has its name"
+    print_result(arguments, {"store": agent.shared_path, "task_id": arguments.task}, text)
+
+
+def _no_task(task_id: str, agent: DistributedAgent) -> NotFound:
+    return NotFound(f"task {task_id!r} has no result and no attempts in {agent.shared_path}")
+
+
+TASK_GROUP = group(
+    "task", "Remove a task, or run it again. `laila agents` lists the tasks.", None, [remove, rerun]
+)
 
 
 def _task_row(record: dict[str, Any]) -> list[str]:
@@ -183,7 +251,12 @@ def results(arguments: argparse.Namespace) -> None:
             f"--wait {arguments.wait:g} is out of range; it must be a non-negative number of seconds"
         )
     with _directory(arguments) as (directory, explain_absence):
-        if not _show_results(arguments, directory):
+        try:
+            count = _show_results(arguments, directory)
+        except DeadlineExceeded:
+            explain_absence()
+            raise
+        if not count:
             explain_absence()
 
 

@@ -78,6 +78,7 @@ _GROUPS = {
         "lock": ("laila.cli.lock.lock", "run one active copy of a program, or show who holds a lock"),
         "artifact": ("laila.cli.artifact.GROUP", "show, verify and trace a signed artifact"),
         "agents": ("laila.cli.agents.agents", "list or clean up an application's agents and tasks"),
+        "task": ("laila.cli.agents.TASK_GROUP", "remove a task, or run it again"),
         "results": ("laila.cli.agents.results", "list or print the results of tasks"),
     },
 }

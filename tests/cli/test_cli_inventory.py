@@ -143,7 +143,8 @@ def test_a_held_lock_is_listed_with_its_holder_and_its_waiters(cluster: Cluster)
 COMMANDS = [
     "ls", "ls --ids", "ls --json", "remember --nickname order", "remember --prefix or", "forget --nickname order",
     "forget --prefix or", "agents", "agents --remove failed", "results", "results resize", "lock report --show",
-    "lock report --show --json", "locks", "largest",
+    "lock report --show --json", "locks", "largest", "task remove resize", "task remove --prefix re",
+    "task rerun resize",
 ]  # fmt: skip
 
 

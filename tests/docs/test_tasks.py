@@ -1,4 +1,4 @@
-"""The producer and the workers of docs/library/tasks.md, on a node that is restarted between two jobs."""
+"""The producer and the workers of docs/library/tasks.md, on a node that is restarted between two jobs of one name."""
 
 from __future__ import annotations
 
@@ -44,7 +44,9 @@ def test_the_workers_serve_the_producer_across_a_restart_of_their_node(tmp_path:
         return node
 
     def produce(text: str) -> str:
-        with Forked([sys.executable, "-c", PRODUCER, text], env=client, stdout=subprocess.PIPE) as producer:
+        with Forked(
+            [sys.executable, "-c", PRODUCER, "report", text], env=client, stdout=subprocess.PIPE
+        ) as producer:
             return str(producer.stdout.read().decode())
 
     (tmp_path / "secret").touch(0o600)
