@@ -31,6 +31,7 @@ LailaError
 ├── Denied (also PermissionError)
 │   ├── AccessDenied                    an access rule of the other node forbids it
 │   └── AuthenticationFailed            no shared secret, or an invalid certificate
+│       └── CredentialRevoked           or expired
 ├── StorageError (also OSError)         a pool could not read or write; has the system's reason
 │   ├── PoolClosed
 │   └── UnsafeVolume                    a volume on which locks do not exclude each other
@@ -275,11 +276,15 @@ class Denied(LailaError, PermissionError):
 
 
 class AccessDenied(Denied):
-    """An access rule of the other node forbids the request."""
+    """The caller's credential, or an access rule of the other node, forbids the request."""
 
 
 class AuthenticationFailed(Denied):
     """The nodes do not share a secret, or a certificate is invalid."""
+
+
+class CredentialRevoked(AuthenticationFailed):
+    """A named credential was revoked, or has expired."""
 
 
 class StorageError(LailaError, OSError):

@@ -6,6 +6,7 @@ user, which is created on first use and then kept.
 
 from __future__ import annotations
 
+import copy
 import functools
 import operator
 import os
@@ -23,6 +24,7 @@ from laila.system.files.paths import expanded, local_path
 from laila.system.runtime.concurrency import in_parallel
 from laila.trust.identity import Identity
 from laila.trust.keyring import Keyring, Role, Secret, cluster_keyring, keyring_of, role_of
+from laila.trust.secret import named_in
 
 CERTIFICATE_SCHEME = b"laila signer, version 1\0"
 """To certify a key, an authority signs this text followed by the 32 raw bytes of the public key."""
@@ -48,7 +50,8 @@ class Signer:
         BadName: `agent_id` is not valid.
     """
 
-    __slots__ = ("_certificate", "_key", "_keyring", "agent_id", "public_key")
+    _unlisted = "application for_application"
+    __slots__ = ("_certificate", "_key", "_keyring", "agent_id", "application", "public_key")
 
     def __init__(
         self,
@@ -68,12 +71,16 @@ class Signer:
         self.agent_id = None if agent_id is None else check_agent_id(agent_id)
         self._certificate = certificate
         self._keyring: Keyring | None = None
+        self.application = ""
 
     @classmethod
     def of(
         cls, key: Identity | Ed25519PrivateKey, secret: Secret | None = None, *, agent_id: str | None = None
     ) -> Signer:
-        """Return a signer for `key`. The cluster's `secret` or its read-write credential certifies the key."""
+        """Return a signer for `key`. The cluster's `secret` or its read-write credential certifies the key.
+
+        A named credential certifies it only in the stores and agents of an application that it may write.
+        """
         signer = cls(key, agent_id=agent_id)
         if secret is not None:
             signer._keyring = keyring_of(secret)
@@ -84,8 +91,13 @@ class Signer:
         """The key's certificate. One that comes from a secret file changes when the secret is rotated."""
         if self._keyring is None:
             return self._certificate
-        secret = self._keyring.own
-        return None if role_of(secret) is Role.READ else _cached_certificate(secret, self.public_key)
+        return _certificate(self._keyring.own, self.application, self.public_key)
+
+    def for_application(self, application: str) -> Signer:
+        """Return this signer as it signs in one application. That matters only with a named credential."""
+        duplicate = copy.copy(self)
+        duplicate.application = application
+        return duplicate
 
     def sign(self, message: Any) -> bytes:
         """Return the 64-byte signature of a buffer. The GIL is released while signing."""
@@ -121,12 +133,40 @@ def agent_id_of(name: str) -> str:
 
 
 def certify(secret: str, public_key: bytes) -> bytes:
-    """Return the 64-byte certificate of a raw public key. Raises BadConfig for a read-only credential."""
+    """Return the 64-byte certificate of a raw public key. Raises BadConfig for a read-only or named credential."""
     from laila.trust.authorities import authority_key  # few signers need it
 
+    if named := named_in(secret):
+        raise BadConfig(f"{named} certifies no signer for a whole store; give the cluster's secret")
     if role_of(secret) is Role.READ:
         raise BadConfig("a read-only credential certifies no signer; give the read-write one, or the secret")
     return authority_key(secret).sign(CERTIFICATE_SCHEME + public_key)
+
+
+def certify_for(secret: str, application: str, public_key: bytes) -> bytes | None:
+    """Return a certificate that counts only in one application, or None if this holder may not write there."""
+    from laila.trust.authorities import application_authority  # few signers need it
+
+    authority = application_authority(secret, application)
+    return None if authority is None else authority.sign(CERTIFICATE_SCHEME + public_key)
+
+
+@functools.lru_cache(maxsize=256)
+def _certificate(secret: str, application: str, public_key: bytes) -> bytes | None:
+    if named_in(secret):
+        return certify_for(secret, application, public_key)
+    return None if role_of(secret) is Role.READ else certify(secret, public_key)
+
+
+def why_uncertified(secret: Keyring | None, application: str) -> str:
+    """Say what a process lacks to sign for its cluster, and what it needs, in a sentence that begins with "has"."""
+    named = None if secret is None else named_in(secret.own)
+    if named is None:
+        held = "a read-only credential" if secret else "no secret"
+        return f"has {held}, and needs the secret or the read-write credential in LAILA_SECRET_FILE"
+    if application:
+        return f"has {named}, which may not write the application {application!r}"
+    return f"has {named}, which signs only inside of its applications, and this storage names none"
 
 
 def default_identity() -> Identity:
@@ -151,7 +191,6 @@ def default_signer() -> Signer:
     return Signer.of(default_identity(), cluster_keyring())
 
 
-_cached_certificate = functools.lru_cache(maxsize=256)(certify)
 _identity_at = functools.lru_cache(maxsize=8)(Identity.load_or_create)
 _public = functools.lru_cache(maxsize=64)(Ed25519PublicKey.from_public_bytes)
 

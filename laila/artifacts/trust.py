@@ -8,6 +8,10 @@ authority. Existing files cannot be signed again, as their writers may be gone, 
 win over a save in flight. So a program that knows the new secret certifies the keys that are trusted under the old one,
 and stores the new certificates beside the signed files. Each certificate can be verified by itself, so they may come
 from any source. The old secret can certify no further keys.
+
+A named credential certifies with the authority of an application, which only the readers of that application trust.
+The read-only credential does not know that authority's key. It learns it in the same way as a renewed certificate: from
+a stored pair of the key and of the cluster's signature, which names the application.
 """
 
 from __future__ import annotations
@@ -22,12 +26,21 @@ from typing import Any
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 
-from laila.artifacts.signing import CERTIFICATE_SCHEME, Signer, default_identity, verify_signature
-from laila.errors import BadValue
+from laila.artifacts.signing import (
+    CERTIFICATE_SCHEME,
+    Signer,
+    certify,
+    certify_for,
+    default_identity,
+    verify_signature,
+)
+from laila.errors import BadConfig, BadValue
 from laila.servers.store_argument import StoreArgument
+from laila.system.name_rules import check_application_name
 from laila.system.runtime.forks import unlocked_in_child
 from laila.trust.identity import Identity, node_id
-from laila.trust.keyring import Role, Secret, cluster_keyring, keyring_of
+from laila.trust.keyring import Keyring, Role, Secret, cluster_keyring, keyring_of, role_of
+from laila.trust.secret import named_in
 
 Key = str | bytes | Ed25519PublicKey | Identity | Signer
 NodeIds = Container[str] | Callable[[], Container[str]]
@@ -38,6 +51,7 @@ MAX_CERTIFICATES = 1 << 16
 """Maximum number of certificates in one collection."""
 CertifiedKey = tuple[bytes, bytes]
 """A public key, 32 bytes, and its certificate, 64 bytes."""
+_APPLICATION_SCHEME = b"laila application authority, version 1\0"
 
 
 _node_id = functools.lru_cache(maxsize=256)(node_id)
@@ -146,13 +160,17 @@ class TrustSet:
         secret: The cluster's secret or a credential, or the `Path` of its file. Every key that was certified with the
             secret or with the read-write credential is trusted.
         also_accept: Additional secrets, for use while the cluster rotates its secret.
+        application: Also trust the keys that were certified with a named credential which may write this application.
+            The stores and agents of an application do so by themselves.
 
     Raises:
         BadValue: A key is not valid.
         WeakSecret: A secret is too weak.
     """
 
-    _unlisted = "advice authorities certifies learn learned with_certificate_source"
+    _unlisted = (
+        "advice application authorities certifies for_application learn learned with_certificate_source"
+    )
 
     def __init__(
         self,
@@ -161,6 +179,7 @@ class TrustSet:
         node_ids: NodeIds = (),
         secret: Secret | None = None,
         also_accept: Sequence[str] = (),
+        application: str = "",
     ) -> None:
         if isinstance(keys, str | bytes):
             raise BadValue("a trust set takes a list of keys; wrap a single key in a list")
@@ -171,19 +190,29 @@ class TrustSet:
         given = [*([] if secret is None else [secret]), *also_accept]
         self._keyring = keyring_of(given[0], also_accept) if given else None
         self._learned = KeyCertificates()
+        self.application = application and check_application_name(application)
+        self._vouched: frozenset[CertifiedKey] = frozenset()
+        """The authorities of the application that were learned, each with the cluster's signature."""
         self._source: Callable[[], Iterable[CertifiedKey]] | None = None
         self._store = StoreArgument("STORE")
         self._issued = functools.lru_cache(maxsize=4096)(_issued)
 
     @property
     def authorities(self) -> tuple[bytes, ...]:
-        """The public keys of the authorities that are trusted now. They change when the secret is rotated."""
+        """The public keys of the cluster's authorities that are trusted now. They change when the secret is rotated."""
         return () if self._keyring is None else _authorities_of(self._keyring.secrets)
+
+    @property
+    def _issuers(self) -> tuple[bytes, ...]:
+        """The `authorities`, and those of the application."""
+        if self._keyring is None:
+            return ()
+        return _issuers_of(self._keyring.secrets, self.application, self._vouched)
 
     @property
     def learned(self) -> KeyCertificates:
         """The certificates that `learn` added, without those of authorities that are no longer trusted."""
-        self._learned.restrict(self.authorities)
+        self._learned.restrict(self._issuers)
         return self._learned
 
     @classmethod
@@ -206,6 +235,8 @@ class TrustSet:
             return "a key that the cluster's authority certified"
         if self._source is not None and not self._renewed(public_key):
             self.learn(self._source())
+            if certificate is not None and self.certifies(public_key, certificate):
+                return "a key that the cluster's authority certified"
         if self._renewed(public_key):
             return "a key that the cluster's authority certified again"
         return None
@@ -228,7 +259,8 @@ class TrustSet:
             )
         if self.authorities:
             return (
-                "its signer and this program use different secrets: give both the same one; while a cluster rotates "
+                "its signer and this program use different secrets, or it has signed with a credential for another "
+                "application: give both the same secret; while a cluster rotates "
                 "its secret, name the file of the old one in LAILA_ALSO_ACCEPT. If the secret has been replaced, "
                 f"repair the store with {self._store.command('secret renew', '--also-accept', 'OLD_SECRET_FILE')}"
             )
@@ -244,12 +276,30 @@ class TrustSet:
 
     def learn(self, certificates: Iterable[CertifiedKey]) -> None:
         """Add renewed certificates from any source. Those not issued by an authority of this set are ignored."""
+        certificates = list(certificates)
+        if (
+            self.application
+            and self._keyring is not None
+            and _lacks_authority(self._keyring, self.application)
+        ):
+            authorities = self.authorities
+            self._vouched |= {pair for pair in certificates if _vouches(authorities, self.application, pair)}
         self.learned.add(pair for pair in certificates if pair not in self.learned and self.certifies(*pair))
 
     def with_keys(self, *keys: Key) -> TrustSet:
         """Return a copy that also trusts these keys."""
         duplicate = copy.copy(self)
         duplicate._keys = self._keys | {raw_key(key) for key in keys}
+        return duplicate
+
+    def for_application(self, application: str) -> TrustSet:
+        """Return a copy for the data of one application; with "", for what belongs to none."""
+        duplicate = copy.copy(self)
+        if application != self.application:
+            duplicate.application = application
+            duplicate._learned = KeyCertificates()
+            duplicate._vouched = frozenset()
+            duplicate.learn(self._learned.pairs())
         return duplicate
 
     def with_certificate_source(
@@ -263,11 +313,34 @@ class TrustSet:
 
     def certifies(self, public_key: bytes, certificate: bytes) -> bool:
         """Whether an authority of this set issued this certificate for this key."""
-        return self._issued(self.authorities, public_key, certificate)
+        return self._issued(self._issuers, public_key, certificate)
 
     def __repr__(self) -> str:
         parts = [f"{len(self._keys)} pinned", "the cluster's authority" if self.authorities else ""]
         return f"TrustSet({', '.join(part for part in parts if part)})"
+
+
+def renewed_certificates(
+    keys: Iterable[bytes], secrets: Sequence[str], application: str = ""
+) -> set[CertifiedKey]:
+    """Return the certificates that make keys trusted under each secret: everywhere, or only in one application.
+
+    Raises BadConfig unless each secret is the cluster's, or the read-write credential.
+    """
+    from laila.trust.authorities import application_public_key, authority_key  # few readers need them
+
+    keys = list(keys)
+    if not application:
+        return {(key, certify(secret, key)) for key in keys for secret in secrets}
+    pairs = set()
+    for secret in secrets:
+        if named_in(secret) or role_of(secret) is Role.READ:
+            raise BadConfig("this credential cannot certify the signers of others; give the cluster's secret")
+        authority = application_public_key(secret, application)
+        assert authority is not None
+        pairs.add((authority, authority_key(secret).sign(_vouching(application, authority))))
+        pairs.update((key, certify_for(secret, application, key) or b"") for key in keys)
+    return pairs
 
 
 def raw_key(key: Any) -> bytes:
@@ -299,4 +372,36 @@ def _authorities_of(secrets: tuple[str, ...]) -> tuple[bytes, ...]:
 
     return tuple(
         sorted({public_keys(secret)[role] for secret in secrets for role in (Role.NODE, Role.WRITE)})
+    )
+
+
+@functools.lru_cache(maxsize=256)
+def _issuers_of(
+    secrets: tuple[str, ...], application: str, vouched: frozenset[CertifiedKey]
+) -> tuple[bytes, ...]:
+    from laila.trust.authorities import application_public_key
+
+    authorities = _authorities_of(secrets)
+    if not application:
+        return authorities
+    own = {application_public_key(secret, application) for secret in secrets}
+    own.update(pair[0] for pair in vouched if _vouches(authorities, application, pair))
+    return (*sorted(filter(None, own)), *authorities)
+
+
+def _lacks_authority(keyring: Keyring, application: str) -> bool:
+    from laila.trust.authorities import application_public_key
+
+    return any(application_public_key(secret, application) is None for secret in keyring.secrets)
+
+
+def _vouching(application: str, authority: bytes) -> bytes:
+    return _APPLICATION_SCHEME + authority + application.encode()
+
+
+@functools.lru_cache(maxsize=4096)
+def _vouches(authorities: tuple[bytes, ...], application: str, pair: CertifiedKey) -> bool:
+    """Whether one of the cluster's authorities has signed that a key is the authority of this application."""
+    return any(
+        verify_signature(authority, pair[1], _vouching(application, pair[0])) for authority in authorities
     )

@@ -41,6 +41,7 @@ from laila.errors import (
     AccessDenied,
     BadConfig,
     Closed,
+    CredentialRevoked,
     DeadlineExceeded,
     LailaError,
     PeerLost,
@@ -249,6 +250,8 @@ class PoolNodes:
         self.address = replace(address, application="")
         self._given_address = address
         self.view = View(StillConnecting(f"no node of {self.address} has answered yet"))
+        self.revocation = ""
+        """What a node has said if the credential was revoked or has expired, until another one is accepted."""
         self._listed = sorted(set(address.members()))
         self._secret = secret
         self._network = network
@@ -408,10 +411,18 @@ class PoolNodes:
             except BadConfig as error:
                 conflict = error
             self._connect(self._other_addresses(before), before, is_listed=False)
+            self._note_revocation()
             view = self._look() if conflict is None else View(conflict, is_compared=True)
             self._is_bound |= view.is_compared and bool(self._table_id)
             self._ask()
             self._publish(view._replace(info=self._info or view.info))
+
+    def _note_revocation(self) -> None:
+        errors = [*self._errors.values(), *(node.offer.error for node in self._nodes.values())]
+        if revoked := [error for error in errors if isinstance(error, CredentialRevoked)]:
+            self.revocation = revoked[0].message
+        elif self._nodes:
+            self.revocation = ""
 
     def _publish(self, view: View) -> None:
         self.view = view
@@ -589,6 +600,8 @@ class PoolNodes:
                     return Unreachable(other_store(split_node(address)[0]))
             errors.append(error or Unreachable(f"{split_node(address)[0]} is not ready"))
         refusals = [error for error in errors if not is_transient(error)]
+        if self.revocation:
+            return CredentialRevoked(self.revocation)
         if 2 * len(refusals) > len(errors):  # the others are down, and would hardly answer differently
             return refusals[0]
         return Unreachable(f"no node of {self.address} answers: {'; '.join(map(str, errors))}")

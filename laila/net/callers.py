@@ -7,7 +7,8 @@ from dataclasses import dataclass
 from typing import Any, Protocol
 
 from laila.codec import Buffer
-from laila.errors import AccessDenied
+from laila.errors import AccessDenied, LailaError
+from laila.trust.grants import NamedCredential
 from laila.trust.keyring import Role
 
 REPLICA_SERVICE = "replica/"
@@ -27,6 +28,8 @@ class Caller:
     """For a relayed call, the lower of the relay's role and the original caller's."""
     principal: str = ""
     """The id to which the rules apply: that of the key for which the caller acts, or else `node_id`."""
+    named: NamedCredential | None = None
+    """The named credential of the original caller, if it has one."""
 
     @property
     def parties(self) -> list[tuple[str, str]]:
@@ -36,10 +39,13 @@ class Caller:
 
     def require(self, role: Role, action: str) -> None:
         """Raise AccessDenied unless the caller has at least this role. `action` is a phrase like "change members"."""
-        if self.role < role:
-            held = "read-only" if self.role is Role.READ else "read-write"
-            needed = "the cluster's secret" if role is Role.NODE else "the read-write credential"
-            raise AccessDenied(f"a {held} credential may not {action}; connect with {needed}")
+        if self.role >= role:
+            return
+        if self.named is not None:
+            raise self.named.refusal(action)
+        held = "read-only" if self.role is Role.READ else "read-write"
+        needed = "the cluster's secret" if role is Role.NODE else "the read-write credential"
+        raise AccessDenied(f"a {held} credential may not {action}; connect with {needed}")
 
 
 class PoolAccess(Protocol):
@@ -50,3 +56,16 @@ class PoolAccess(Protocol):
 
     def check(self, caller: Caller, pool: str, *, write: bool, exempt: Callable[[str], bool]) -> None:
         """Raise AccessDenied unless the rules allow this to each party of the call that is not `exempt`."""
+
+
+class CredentialGate(Protocol):
+    """Knows which named credentials are valid. No method blocks."""
+
+    def admit(self, named: NamedCredential, done: Callable[[LailaError | None], None]) -> None:
+        """Call `done` within a few seconds and in any thread, with None or with the reason to refuse a new link."""
+
+    def revocation(self, named: NamedCredential) -> LailaError | None:
+        """Return the reason to end the links of a credential that was admitted, if there is one."""
+
+    def require_valid(self, named: NamedCredential) -> None:
+        """Raise a LailaError unless a credential that was admitted is known to have been valid a moment ago."""

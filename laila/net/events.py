@@ -13,8 +13,9 @@ Subscriber = Callable[[str, dict[str, Any]], object]
 class Events:
     """Delivers link events to subscribers.
 
-    The kinds of event are link_up, link_lost, refused, dial_failed and crashed. The `reason` of a lost link is a single
-    word; "goodbye" means that the other side closed it cleanly.
+    The kinds of event are link_up, link_lost, refused (a link), denied (a request), dial_failed and crashed. The
+    `reason` of a lost link is a single word; "goodbye" means that the other side closed it cleanly. The events of a
+    peer with a named credential have its name in `credential`.
     """
 
     def __init__(self) -> None:

@@ -14,10 +14,12 @@ import socket
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
+from functools import partial
 from typing import cast
 
 from laila.errors import (
+    AccessDenied,
     AuthenticationFailed,
     BadConfig,
     Closed,
@@ -26,6 +28,7 @@ from laila.errors import (
     SelfPeer,
     Unreachable,
 )
+from laila.net.callers import CredentialGate
 from laila.net.dialer import Dialer
 from laila.net.events import Events
 from laila.net.futures import Future
@@ -45,6 +48,7 @@ from laila.system.display.prompt import Completable
 from laila.system.open_files import leaves_spare_descriptors
 from laila.system.runtime import interrupts
 from laila.system.runtime.forks import FORKED, unlocked_in_child
+from laila.trust.authorities import holder_of
 from laila.trust.identity import Identity, principal_of
 from laila.trust.keyring import Role, Secret, keyring_of
 from laila.version import full_version
@@ -90,6 +94,8 @@ class Network[Peer: LinkedNode](Completable):
         """Why no further calls may be made, from the moment at which `stop` begins."""
         self.dialing = unlocked_in_child(threading.Lock())
         """Held by those who share dialers, while they look one up or give one up."""
+        self.gate: CredentialGate | None = None
+        """Without one, named credentials are refused."""
         self._delegation = b""
         self._server = server
         self._budgets = Budgets(
@@ -350,6 +356,29 @@ class Network[Peer: LinkedNode](Completable):
         allowed = source.protocol.allow if isinstance(source, ServerSocket) else None
         return allowed is None or node_id in allowed
 
+    def vet(self, link: Link, proceed: Callable[[], None]) -> None:
+        def decide(refusal: LailaError | None) -> None:
+            if link.state is not LinkState.HELLO:
+                return
+            try:
+                if refusal is not None:
+                    raise refusal
+                proceed()
+            except LailaError as error:
+                link.refuse(error)
+            link.flush()
+
+        def decided(refusal: LailaError | None) -> None:
+            with suppress(Closed):  # its links are being closed too
+                self.reactor.call_soon(partial(decide, refusal))
+
+        assert link.named is not None
+        if self.gate is None:
+            raise AuthenticationFailed(
+                f"{self.name or 'this peer'} is a program, and only `laila node` accepts named credentials"
+            )
+        self.gate.admit(link.named, decided)
+
     def hello_received(self, link: Link, hello: Hello) -> None:
         source = self._links.get(link)
         if isinstance(source, Dialer) and source.closed:
@@ -389,12 +418,18 @@ class Network[Peer: LinkedNode](Completable):
         if duplicate is not None:
             duplicate.retire_duplicate()
         if duplicate is not link:
-            self.events.emit("link_up", **peer.info().as_dict())
+            self.events.emit("link_up", **peer.info().as_dict(), **_credential_of(link))
         if source is not None and len(held := source.context.keyring.secrets) > 1:
             link.prove_secrets(held)  # the handshake has proved only the first
 
     def may_close(self, link: Link) -> bool:
         return self.peers.may_close(link)
+
+    def denied(self, link: Link, error: AccessDenied) -> None:
+        name = "" if link.peer is None else link.peer.name
+        self.events.emit(
+            "denied", peer_name=name, address=link.address, error=error.message, **_credential_of(link)
+        )
 
     def lost(self, link: Link, error: LailaError) -> None:
         source = self._links.pop(link, None)
@@ -405,7 +440,13 @@ class Network[Peer: LinkedNode](Completable):
         if not established:
             if not (link.dialed or isinstance(error, SelfPeer)):
                 self.stats.refused[link.reason] += 1
-                self.events.emit("refused", address=link.address, reason=link.reason, error=error.message)
+                self.events.emit(
+                    "refused",
+                    address=link.address,
+                    reason=link.reason,
+                    error=error.message,
+                    **_credential_of(link),
+                )
         else:
             self.stats.links_lost += 1
             self._peer_lost(link, error)
@@ -416,7 +457,13 @@ class Network[Peer: LinkedNode](Completable):
         peer = self.peers.detach(link, kept=self._is_dialed(link.peer_id))
         if peer is None:
             return
-        self.events.emit("link_lost", **peer.info().as_dict(), reason=link.reason, error=error.message)
+        self.events.emit(
+            "link_lost",
+            **peer.info().as_dict(),
+            reason=link.reason,
+            error=error.message,
+            **_credential_of(link),
+        )
         if not self._closed:
             for dialer in self.dialers:
                 if dialer.peer_id == link.peer_id:
@@ -460,11 +507,27 @@ class Network[Peer: LinkedNode](Completable):
         for link, source in self._links.copy().items():
             link.tick(now)
             held = source.context.keyring.secrets
-            if link.state is LinkState.OPEN and held != link.credentials.secrets:
-                link.prove_secrets(held)
+            if link.state is not LinkState.OPEN:
+                continue
+            if (
+                link.named is not None
+                and self.gate is not None
+                and (ended := self.gate.revocation(link.named))
+            ):
+                link.refuse(ended)
+            elif held != link.credentials.secrets:
+                self._follow_secrets(link, held)
         self.peers.expire(now - self.limits.linger, self._is_dialed, self.limits.max_links + NODE_RESERVE)
         if not self._closed:
             self.reactor.call_later(self.limits.ping_interval / 4, self._tick)
+
+    def _follow_secrets(self, link: Link, held: tuple[str, ...]) -> None:
+        """A link keeps the role and the grants of its handshake, so another credential needs another link."""
+        is_replaced = holder_of(held[0]) != holder_of(link.credentials.secrets[0])
+        link.prove_secrets(held)
+        if is_replaced:
+            link.retire("closing", "this client has got another credential")
+            link.end_long_polls()
 
     def _close_link(self, link: Link) -> None:
         link.retire("closing", "the node closed the link")
@@ -481,3 +544,7 @@ class Network[Peer: LinkedNode](Completable):
         reactor.call_soon(call)
         reactor.call_soon(done.set)  # the calls run in order, even after one of them raised
         done.wait(5.0)
+
+
+def _credential_of(link: Link) -> dict[str, str]:
+    return {} if link.named is None else {"credential": link.named.name}

@@ -23,24 +23,29 @@ log = logging.getLogger("laila.node.links")
 
 MAX_PENDING = 1000
 """Maximum number of events kept between calls of `flush`; the oldest are dropped."""
-_LINK_FIELDS = ("peer_name", "peer_id", "address", "direction")
+MAX_LINKS = 20
+"""The most events about the links of one named credential between calls of `flush`. Further ones are counted."""
+_LINK_FIELDS = ("peer_name", "peer_id", "address", "direction", "credential", "count")
 
 
 class LinkLog:
-    """Writes a node's link events to the log. Call `flush` regularly."""
+    """Writes a node's link events to the log. Call `flush` regularly.
+
+    Between two calls, refusals of one kind and credential make one line, whose `count` says how many there were.
+    """
 
     def __init__(self, events: Events) -> None:
         self._pending: deque[tuple[float, str, dict[str, Any]]] = deque(maxlen=MAX_PENDING)
         self._lock = threading.Lock()
-        self._refused: Counter[str] = Counter()
+        self._counts: Counter[tuple[str, ...]] = Counter()
         self._failures: dict[str, str] = {}
         events.subscribe(self._record)
 
     def _record(self, kind: str, fields: dict[str, Any]) -> None:
         with self._lock:
-            if kind == "refused":
-                self._refused[fields["reason"]] += 1
-                if self._refused[fields["reason"]] > 1:
+            if (group := _group_of(kind, fields)) is not None:
+                self._counts[group] += 1
+                if self._counts[group] > _lines_for(kind):
                     return
             self._pending.append((time.time(), kind, fields))
 
@@ -48,12 +53,15 @@ class LinkLog:
         """Log the events since the last call."""
         with self._lock:
             pending = list(self._pending)
-            refused = self._refused
+            counts = self._counts
             self._pending.clear()
-            self._refused = Counter()
+            self._counts = Counter()
         for at, kind, fields in pending:
-            if kind == "refused":
-                fields = {**fields, "count": refused[fields["reason"]]}
+            if (group := _group_of(kind, fields)) is not None and counts[group] >= _lines_for(kind):
+                count = (
+                    counts.pop(group) - _lines_for(kind) + 1
+                )  # the first line stands for those that have none
+                fields = {**fields, "count": count}
             line = self._line(kind, fields)
             if line is None:
                 continue
@@ -67,13 +75,19 @@ class LinkLog:
         """The level, event and fields of a log line; None when the same failure was logged already."""
         if kind == "link_up":
             self._failures.pop(fields["address"], None)
-            return logging.INFO, "link up", {name: fields[name] for name in _LINK_FIELDS}
+            return logging.INFO, "link up", {name: fields[name] for name in _LINK_FIELDS if name in fields}
         if kind == "link_lost":
             level = logging.INFO if fields.get("reason") == "goodbye" else logging.WARNING
-            return level, "link lost", {name: fields[name] for name in (*_LINK_FIELDS, "error")}
+            return (
+                level,
+                "link lost",
+                {name: fields[name] for name in (*_LINK_FIELDS, "error") if name in fields},
+            )
         if kind == "refused":
             level = logging.DEBUG if fields["reason"] == "SelfPeer" else logging.WARNING
             return level, "refused", fields
+        if kind == "denied":
+            return logging.WARNING, "denied", fields
         if kind != "dial_failed":
             return logging.ERROR, kind, fields
         if self._failures.get(fields["address"]) == fields["error"]:
@@ -82,6 +96,17 @@ class LinkLog:
         if fields["kind"] == "SelfPeer":
             return logging.INFO, "peer address is this node", {"address": fields["address"]}
         return logging.WARNING, "cannot link yet", fields
+
+
+def _group_of(kind: str, fields: dict[str, Any]) -> tuple[str, ...] | None:
+    """Return what the events have in common whose lines are limited together, or None for one that has no limit."""
+    if kind in ("refused", "denied") or "credential" in fields:
+        return kind, fields.get("reason", ""), fields.get("credential", "")
+    return None
+
+
+def _lines_for(kind: str) -> int:
+    return 1 if kind in ("refused", "denied") else MAX_LINKS
 
 
 _STANDARD = frozenset(vars(logging.makeLogRecord({}))) | {"message", "asctime", "taskName"}

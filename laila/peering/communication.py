@@ -85,8 +85,8 @@ class Communication(Network[Peer]):
     """
 
     _unlisted = (
-        "abandon act_for add_link advertised_address authenticated dialers dialing forget_dialer forked "
-        "hello_received instance keep lost may_close opened paused reactor relay_spool stop_reason"
+        "abandon act_for add_link advertised_address authenticated denied dialers dialing forget_dialer forked gate "
+        "hello_received instance keep lost may_close opened paused reactor relay_spool stop_reason vet"
     )
 
     def __init__(
@@ -121,6 +121,7 @@ class Communication(Network[Peer]):
             self.links,
             self._check_relayed,
             lambda: self.relay_spool,
+            lambda: self.gate,
         )
         super().__init__(identity, name, limits, peers, self._handler, stats)
 

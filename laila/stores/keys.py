@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING
 
 from laila.artifacts import Signer, TrustSet, default_identity
+from laila.artifacts.signing import why_uncertified
 from laila.artifacts.trust import CertifiedKey
 from laila.errors import Denied, UntrustedSigner
 from laila.trust.keyring import Secret, cluster_keyring
@@ -32,12 +33,15 @@ class StoreKeys:
         renewed: Callable[[], Iterable[CertifiedKey]],
         signers: Callable[[], Iterable[tuple[bytes, bytes | None]]],
         store: StoreArgument | None,
+        application: str = "",
     ) -> None:
         identity = identity or default_identity()
         self.secret = cluster_keyring(secret)
-        self.signer = Signer.of(identity, self.secret)
-        self.trust = (trust or TrustSet.default(identity, self.secret)).with_certificate_source(
-            renewed, store
+        self.signer = Signer.of(identity, self.secret).for_application(application)
+        self.trust = (
+            (trust or TrustSet.default(identity, self.secret))
+            .for_application(application)
+            .with_certificate_source(renewed, store)
         )
         self._has_default_trust = trust is None
         self._signers = signers
@@ -77,10 +81,9 @@ class StoreKeys:
     def require_certificate(self, name: str, replaced: bytes | None) -> None:
         """Raise Denied if this process cannot sign for its cluster, or for that of the certificate `replaced`."""
         if self._has_default_trust and self.signer.certificate is None and (replaced or self.secret):
-            has = "a read-only credential" if self.secret else "no secret"
             raise Denied(
-                f"this process has {has}, so it cannot change {name!r} for the cluster: name the secret or "
-                "the read-write credential in LAILA_SECRET_FILE, or pass `trust` if the readers pin its key"
+                f"{name!r} cannot be changed for the cluster: this process "
+                f"{why_uncertified(self.secret, self.trust.application)}. If the readers pin its key, pass `trust`"
             )
 
     def require_known_writer(self, location: str) -> None:

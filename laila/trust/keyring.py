@@ -31,6 +31,7 @@ from laila.trust.secret import (
     SECRETS_DIR,
     check_secret,
     is_known,
+    named_in,
     read_secrets,
 )
 
@@ -44,9 +45,9 @@ class Role(IntEnum):
     """What a peer may do, by what it has proved. Each role includes the lower ones."""
 
     READ = 1
-    """The peer has the read-only credential."""
+    """The peer has the read-only credential, or a named one that writes nowhere."""
     WRITE = 2
-    """The peer has the read-write credential."""
+    """The peer has the read-write credential, or a named one that may write some application."""
     NODE = 3
     """The peer knows the cluster's secret."""
 
@@ -55,6 +56,8 @@ def role_of(secret: str) -> Role:
     """Return the role of whoever holds this secret or credential."""
     if not secret.startswith(CREDENTIAL_PREFIXES):
         return Role.NODE
+    if named := named_in(secret):
+        return Role.WRITE if named.writable else Role.READ
     return Role[secret.partition(".")[0].removeprefix("laila-").upper()]
 
 

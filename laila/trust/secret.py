@@ -8,6 +8,7 @@ are also accepted during a rotation. Wherever a program only dials, a credential
 
 from __future__ import annotations
 
+import functools
 import math
 import os
 import re
@@ -15,21 +16,28 @@ import secrets
 import shlex
 from collections import Counter
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from laila.errors import BadConfig, WeakSecret
 from laila.system.files.privacy import is_open_to_all
 from laila.system.files.text_files import read_text
 
+if TYPE_CHECKING:
+    from laila.trust.grants import NamedCredential
+
 SECRETS_DIR = Path("/run/secrets")
 """The directory where container engines put secrets."""
 CONTAINER_SECRET = SECRETS_DIR / "laila_secret"
 """The path where container engines put the secret; used when no other file is given."""
-MAX_FILE_BYTES = 4096
+MAX_FILE_BYTES = 16 << 10
 MIN_LENGTH = 22
 """The length of the shortest secret: 22 characters of base64 are 132 bits."""
 MIN_BITS = 80
-CREDENTIAL_PREFIXES = ("laila-read.", "laila-write.")
+NAMED_PREFIX = "laila-named."
+CREDENTIAL_PREFIXES = ("laila-read.", "laila-write.", NAMED_PREFIX)
 _CREDENTIAL = re.compile(r"laila-(read|write)(\.[0-9a-f]{64}){3}")
+_NAMED = re.compile(r"laila-named\.((?:[^.]+\.){4}[^.]+)((?:\.[0-9a-f]{64})+)")
+_KEYS_BESIDE_GRANTS = 4
 _ADVICE = "make one with `laila secret new` (or uuid.uuid4().hex) and give it to all nodes as a file"
 _COMMON_WORDS = re.compile(
     r"pass(word|wort|phrase)|secret|letmein|qwert|asdf|admin|welcome|changeme|change-me|example|laila|hunter2|"
@@ -69,17 +77,34 @@ def check_secret(secret: object) -> str:
     """Return the secret if it is strong. Raises WeakSecret, which never shows the secret."""
     if not isinstance(secret, str) or not secret:
         raise WeakSecret(f"no shared secret was given; {_ADVICE}")
-    if secret.strip().startswith(CREDENTIAL_PREFIXES) and not _CREDENTIAL.fullmatch(secret):
-        raise WeakSecret(
-            "the credential is cut short or has extra characters; give one line of `laila secret credential`, "
-            "without white space"
-        )
+    if secret.strip().startswith(CREDENTIAL_PREFIXES):
+        if not (_CREDENTIAL.fullmatch(secret) or named_in(secret)):
+            raise WeakSecret(
+                "the credential is cut short or has extra characters; give one line as laila has printed it, "
+                "without white space"
+            )
+        return secret
     reason = weakness(secret)
     if reason is not None and weakness(secret.strip()) is None:
         raise WeakSecret(f"the shared secret is too weak: {reason}; remove that with .strip()")
     if reason is not None:
         raise WeakSecret(f"the shared secret is too weak: {reason}; {_ADVICE}")
     return secret
+
+
+@functools.lru_cache(maxsize=64)
+def named_in(secret: str) -> NamedCredential | None:
+    """Return the name and the grants of a valid named credential, and None for anything else."""
+    match = _NAMED.fullmatch(secret)
+    if match is None:
+        return None
+    from laila.trust import grants  # short commands with the secret do not load it
+
+    try:
+        named = grants.parse(match[1])
+    except BadConfig:
+        return None
+    return named if match[2].count(".") == _KEYS_BESIDE_GRANTS + len(named.applications) else None
 
 
 def read_secret(path: Path) -> str:

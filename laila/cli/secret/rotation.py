@@ -33,8 +33,8 @@ from laila.system.files.durable_files import fsync, reported
 from laila.system.files.paths import expanded
 from laila.system.files.privacy import make_private
 from laila.system.files.text_files import decode
-from laila.trust.authorities import credential
-from laila.trust.keyring import Role, role_of
+from laila.trust.authorities import Holder, credential, holder_of
+from laila.trust.keyring import Role
 from laila.trust.secret import new_secret, weakness
 
 Contents = Mapping[SecretCopy, tuple[str, ...]]
@@ -62,29 +62,29 @@ def _tagged(random: str, old: str) -> str:
     return random + hmac.digest(random.encode(), old.encode(), "sha256").hex()[:_TAG_LENGTH]
 
 
-def _stages(old: str, new: str, role: Role = Role.NODE) -> list[tuple[str, ...]]:
-    """What a role holds before the rotation, and after each round."""
-    old = credential(old, role)
-    new = credential(new, role)
+def _stages(old: str, new: str, holder: Holder = Role.NODE) -> list[tuple[str, ...]]:
+    """What a holder has before the rotation, and after each round."""
+    old = credential(old, holder)
+    new = credential(new, holder)
     return [(old,), (old, new), (new, old), (new,)]
 
 
-def _roles(contents: Contents) -> dict[SecretCopy, Role]:
-    return {copy: role_of(content[0]) if content else Role.NODE for copy, content in contents.items()}
+def _holders(contents: Contents) -> dict[SecretCopy, Holder]:
+    return {copy: holder_of(content[0]) if content else Role.NODE for copy, content in contents.items()}
 
 
 def _position(contents: Contents) -> tuple[str, str, int]:
     """Return the old secret, the new one, and the last round that was begun. Raises BadConfig."""
-    roles = _roles(contents)
+    holders = _holders(contents)
     old, new, begun = _secret_position(
-        {copy: content for copy, content in contents.items() if roles[copy] is Role.NODE}
+        {copy: content for copy, content in contents.items() if holders[copy] is Role.NODE}
     )
     for copy, content in contents.items():
-        stages = _stages(old, new, roles[copy])
+        stages = _stages(old, new, holders[copy])
         if content not in stages:
             raise BadConfig(
                 f"nothing was changed: the credential in {copy} is not derived from the secret of these nodes; "
-                "replace it with the output of `laila secret credential`"
+                "replace it with the output of `laila credential show`, or of `laila secret credential`"
             )
         begun = max(begun, stages.index(content))
     return old, new, begun
@@ -147,7 +147,7 @@ class SecretRotation:
                 own[node] = found[0]
                 contents.update([found])
         copies = list(contents)
-        roles = _roles(contents)
+        holders = _holders(contents)
         old, new, begun = _position(contents)
         stages = _stages(old, new)
         if begun:
@@ -167,16 +167,16 @@ class SecretRotation:
         for number in range(begun or 1, len(stages)):
             self.progress(f"round {number} of {len(ROUNDS)}: {ROUNDS[number - 1]}")
             # To continue after an interruption, each credential must be derivable from a secret that is still stored.
-            for copy in sorted(copies, key=roles.__getitem__, reverse=number == 1):
-                held = _stages(old, new, roles[copy])
+            for copy in sorted(copies, key=lambda copy: holders[copy] is Role.NODE, reverse=number == 1):
+                held = _stages(old, new, holders[copy])
                 if not self._advance(copy, held[: number + 1], own):
                     copies.remove(copy)
             skipped += self._wait(stages[number], skipped, saved)
         return {
             "nodes": [node for node in reports if node not in self._down],
             "down": list(self._down),
-            "written": [str(copy) for copy in copies if roles[copy] is Role.NODE],
-            "credentials": [str(copy) for copy in copies if roles[copy] is not Role.NODE],
+            "written": [str(copy) for copy in copies if holders[copy] is Role.NODE],
+            "credentials": [str(copy) for copy in copies if holders[copy] is not Role.NODE],
             "old_secret_file": str(saved),
             "resumed": bool(begun),
             "skipped": [*self._down.values(), *skipped],

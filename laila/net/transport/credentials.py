@@ -15,8 +15,9 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 from laila.errors import AuthenticationFailed
-from laila.net.transport.tls import issued_under
-from laila.trust.authorities import authority_key, signed_by
+from laila.net.transport.tls import claimed_credential, issued_under
+from laila.trust.authorities import Holder, authority_key, signed_by
+from laila.trust.grants import NamedCredential
 from laila.trust.keyring import Role
 
 SCHEME = b"laila link proof, version 1\0"
@@ -39,16 +40,28 @@ class LinkCredentials:
     """The latest proofs of the other side, that of its own secret first."""
     role: Role = Role.READ
     """The role of the other side."""
+    named: NamedCredential | None = None
+    """The other side's credential, if it is a named one. Its grants then narrow the role."""
+
+    @property
+    def holder(self) -> Holder:
+        return self.named or self.role
 
     def identify(self, secrets: Sequence[str]) -> None:
-        """Set `role` by the authority that issued the certificate. Raises AuthenticationFailed."""
+        """Set `role` and `named` by the key that has signed the certificate. Raises AuthenticationFailed."""
         for role in [Role.NODE] if self.dialed else reversed(Role):
             if any(issued_under(self.certificate, secret, role) for secret in secrets):
                 self.role = role
                 return
-        raise AuthenticationFailed(
-            "the certificate was not issued under an accepted secret; give both sides the current secret file"
-        )
+        named = None if self.dialed else claimed_credential(self.certificate)
+        if named is None:
+            raise AuthenticationFailed(
+                "the certificate was not issued under an accepted secret; give both sides the current secret file"
+            )
+        if not any(issued_under(self.certificate, secret, named) for secret in secrets):
+            raise AuthenticationFailed(f"{named} was altered; use it as laila has printed it")
+        self.role = Role.WRITE if named.writable else Role.READ
+        self.named = named
 
     def proofs(self, secrets: Iterable[str]) -> bytes:
         """Return this side's proofs of these secrets."""
@@ -56,17 +69,19 @@ class LinkCredentials:
 
     def knows(self, secret: str) -> bool:
         """Return whether the other side has proved this secret, or its credential for the link's role."""
-        return self._proved(secret, MAX_PROOFS) or issued_under(self.certificate, secret, self.role)
+        return self._proved(secret, MAX_PROOFS) or issued_under(self.certificate, secret, self.holder)
 
     def uses(self, secret: str) -> bool:
         """Return whether this is the secret with which the other side connects and signs."""
-        return self._proved(secret, 1) if self.received else issued_under(self.certificate, secret, self.role)
+        return (
+            self._proved(secret, 1) if self.received else issued_under(self.certificate, secret, self.holder)
+        )
 
     def _proved(self, secret: str, count: int) -> bool:
         proofs = self.received[: count * PROOF_SIZE]
         message = self._message(not self.dialed)
         offsets = range(0, len(proofs), PROOF_SIZE)
-        return any(signed_by(secret, self.role, proofs[at : at + PROOF_SIZE], message) for at in offsets)
+        return any(signed_by(secret, self.holder, proofs[at : at + PROOF_SIZE], message) for at in offsets)
 
     def _message(self, by_dialer: bool) -> bytes:
         # Without the direction, a peer could return the proof that it has just received.

@@ -16,10 +16,12 @@ import socket
 import ssl
 import time
 from collections.abc import Callable
+from functools import partial
 from typing import Protocol
 
 from laila import errors
 from laila.errors import (
+    AccessDenied,
     AuthenticationFailed,
     Closed,
     LailaError,
@@ -36,7 +38,7 @@ from laila.net.transport.tls import explain, peer_identity
 from laila.net.wire import frames as wire
 from laila.net.wire.messages import Hello
 from laila.net.wire.session import Phase
-from laila.trust.keyring import Role
+from laila.trust.keyring import Role, role_of
 
 _MIN_TICKS = 4
 _IDLE_BYTES = 128
@@ -50,6 +52,9 @@ class LinkListener(Protocol):
     def authenticated(self, link: Link) -> None:
         """The other side proved the secret and `link.peer_id`. Raise AuthenticationFailed to refuse it."""
 
+    def vet(self, link: Link, proceed: Callable[[], None]) -> None:
+        """Call `proceed` once the link's named credential is known to be valid, or else refuse the link."""
+
     def hello_received(self, link: Link, hello: Hello) -> None:
         """The other side said hello. Raise LinkError to refuse it."""
 
@@ -57,6 +62,7 @@ class LinkListener(Protocol):
     def may_close(self, link: Link) -> bool:
         """Whether a retired link may be closed: not before the link that replaces it is up."""
 
+    def denied(self, link: Link, error: AccessDenied) -> None: ...
     def lost(self, link: Link, error: LailaError) -> None: ...
 
 
@@ -127,7 +133,11 @@ class Link(Multiplexer):
         self._owner.authenticated(self)
 
     def on_offered(self, event: wire.BodyOffered) -> None:
+        self.require_open()
         BodyOffer(self, event).consider()
+
+    def on_denied(self, error: AccessDenied) -> None:
+        self._owner.denied(self, error)
 
     def on_control(self, event: wire.Event) -> None:
         if type(event) is wire.Pong:
@@ -139,6 +149,8 @@ class Link(Multiplexer):
             self.credentials.received = event.proofs
         elif type(event) is wire.Goodbye:
             self._on_goodbye(event)
+        elif type(event) is Hello and self.named is not None:
+            self._owner.vet(self, partial(self._on_hello, event))
         elif type(event) is Hello:
             self._on_hello(event)
 
@@ -148,7 +160,7 @@ class Link(Multiplexer):
         elif isinstance(error, LailaError):
             self.refuse(error)
         elif isinstance(error, ssl.SSLError) and not isinstance(error, _EOF_ERRORS):
-            reason, text = explain(error, self.address)
+            reason, text = explain(error, self.address, next(iter(self.credentials.secrets), ""))
             self.fail(AuthenticationFailed(text), reason)
         elif isinstance(error, OSError) and not isinstance(error, _EOF_ERRORS):
             self.fail(self._end_error(error.strerror or str(error)), "broken")
@@ -181,13 +193,20 @@ class Link(Multiplexer):
         """Find the other side's role. This side's secrets may have changed since the connection was made."""
         self.credentials.identify((*self.credentials.secrets, *secrets))
         self.role = self.credentials.role
+        self.named = self.credentials.named
 
     def require_secret(self, secrets: tuple[str, ...]) -> None:
         """Raise AuthenticationFailed if this side's secrets have changed, and the other side has proved none."""
-        if secrets != self.credentials.secrets and not any(map(self.credentials.knows, secrets)):
+        if secrets == self.credentials.secrets or any(map(self.credentials.knows, secrets)):
+            return
+        if self.role is Role.NODE and role_of(secrets[0]) is Role.NODE:
             raise AuthenticationFailed(
                 "the secret of this link is no longer accepted; give both nodes the current secret file"
             )
+        raise AuthenticationFailed(
+            "the credential of this link is no longer accepted, because the secret was rotated; ask whoever runs the "
+            "cluster for a current one"
+        )
 
     def prove_secrets(self, secrets: tuple[str, ...]) -> None:
         """Prove this side's secrets on an open link, or close it if the other side has proved none of them."""

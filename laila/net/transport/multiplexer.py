@@ -42,6 +42,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 from laila.codec import Buffer
 from laila.errors import (
+    AccessDenied,
     Busy,
     Closed,
     DeadlineExceeded,
@@ -82,6 +83,7 @@ from laila.trust.keyring import Role
 
 if TYPE_CHECKING:
     from laila.system.memory.spool import Spool
+    from laila.trust.grants import NamedCredential
 
 _COALESCE = 700
 """While answers are pending, small requests are collected up to this many bytes (about twelve requests) before they are
@@ -181,6 +183,7 @@ class Multiplexer(Channel):
         "dispatch_order",
         "errors",
         "limits",
+        "named",
         "peer",
         "peer_id",
         "pending",
@@ -213,6 +216,8 @@ class Multiplexer(Channel):
         """The id to which access rules apply: that of the key for which the peer acts, or else its own."""
         self.role = Role.READ
         """The role that the other side has proved in the handshake."""
+        self.named: NamedCredential | None = None
+        """The named credential that it has proved there, if any."""
         self.peer: Hello | None = None
         self.server = server
         self._burst = False
@@ -522,6 +527,16 @@ class Multiplexer(Channel):
                 self._unmeasured += self._cost_of_answer(request_id)
         if self._unmeasured > _BACKLOG_STEP:
             self.check_outbox()
+        if type(answer) is AccessDenied:
+            self.on_denied(answer)
+
+    def require_open(self) -> None:
+        """Raise ProtocolError if the other side makes a request while its named credential is still being checked."""
+        if self.peer is None:
+            raise ProtocolError("the other side sent a request before this side's hello")
+
+    def on_denied(self, error: AccessDenied) -> None:
+        """A request of the other side was refused."""
 
     def _cost_of_answer(self, request_id: int) -> int:
         """Return at least the bytes that a queued answer has added to the backlog."""

@@ -1,8 +1,11 @@
 """Mutual TLS 1.3 from a shared secret: certificates, contexts and the encrypted stream.
 
 Each process issues a short-lived leaf certificate for its own identity key under the authority of its role
-(trust/authorities.py), and both sides verify strictly. A listener accepts all three authorities, and a dialer only
-that of the nodes. Of the data derived from the secret, only *public* keys and signatures leave the process.
+(trust/authorities.py), and both sides verify strictly. A listener accepts the authorities of all roles, and a dialer
+only that of the nodes. Of the data derived from the secret, only *public* keys and signatures leave the process.
+
+Named credentials share one issuer, because the ssl module must know every issuer in advance. So that proves nothing.
+Their certificates also carry a *claim*: the credential's name and grants, and its signature of the leaf's key.
 
 TLS through memory buffers, not `SSLSocket`. One system call moves up to 64 KiB. An `SSLSocket` reads twice and writes
 once for each record of 16 KiB. OpenSSL objects are not thread safe before Python 3.13, so one lock per channel guards
@@ -30,13 +33,15 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from laila.errors import AuthenticationFailed
+from laila.errors import AuthenticationFailed, BadConfig
 from laila.net.limits import MIB, memory
 from laila.net.transport.pollers import forced
 from laila.system import libc
-from laila.trust.authorities import authority_key, public_keys, signed_by
+from laila.trust import grants
+from laila.trust.authorities import Holder, authority_key, issuer_key, named_issuer, public_keys, signed_by
 from laila.trust.identity import Identity, node_id
-from laila.trust.keyring import Role
+from laila.trust.keyring import Role, role_of
+from laila.trust.secret import named_in
 
 if TYPE_CHECKING:
     from laila.codec import Buffer
@@ -58,6 +63,8 @@ _bulk_streams: weakref.WeakSet[TlsStream] = weakref.WeakSet()
 """The streams whose buffers may grow, to about 700 KiB each."""
 _SEND_ROUNDS = 32
 """Number of writes to the socket before the thread turns to other work."""
+_CLAIM = "laila-named:"
+_CLAIM_SCHEME = b"laila named credential, version 1\0"
 _CA_NAME = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "laila peers")])
 
 
@@ -75,21 +82,20 @@ def _trust_anchor(public: Ed25519PublicKey, signer: Ed25519PrivateKey) -> x509.C
 def _trust_anchors(secret: str, server: bool) -> str:
     """The authorities that one side accepts, as PEM."""
     signer = authority_key(secret)
-    anchors = (
-        _trust_anchor(Ed25519PublicKey.from_public_bytes(key), signer)
-        for role, key in public_keys(secret).items()
-        if server or role is Role.NODE
+    keys = (
+        [*public_keys(secret).values(), named_issuer(secret)] if server else [public_keys(secret)[Role.NODE]]
     )
+    anchors = (_trust_anchor(Ed25519PublicKey.from_public_bytes(key), signer) for key in keys)
     return "".join(certificate.public_bytes(serialization.Encoding.PEM).decode() for certificate in anchors)
 
 
 def issue_leaf(identity: Identity, secret: str, now: datetime.datetime | None = None) -> x509.Certificate:
     """A leaf certificate for this node, from the authority of the secret's holder."""
     now = now or datetime.datetime.now(datetime.UTC)
-    ca_key = authority_key(secret)
+    ca_key = issuer_key(secret)
     public = identity.key.public_key()
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, identity.node_id)])
-    return (
+    leaf = (
         _certificate(name, public, now - BACKDATE, now + LEAF_LIFETIME, ca=False)
         .serial_number(x509.random_serial_number())
         .add_extension(
@@ -100,8 +106,12 @@ def issue_leaf(identity: Identity, secret: str, now: datetime.datetime | None = 
         .add_extension(
             x509.AuthorityKeyIdentifier.from_issuer_public_key(ca_key.public_key()), critical=False
         )
-        .sign(ca_key, None)
     )
+    if named := named_in(secret):
+        proof = authority_key(secret).sign(_CLAIM_SCHEME + public.public_bytes_raw())
+        claim = x509.UniformResourceIdentifier(f"{_CLAIM}{named.text}.{proof.hex()}")
+        leaf = leaf.add_extension(x509.SubjectAlternativeName([claim]), critical=False)
+    return leaf.sign(ca_key, None)
 
 
 def _certificate(
@@ -193,11 +203,39 @@ def peer_identity(der: bytes | None) -> str:
     return node_id(public.public_bytes_raw())
 
 
+def claimed_credential(der: bytes) -> grants.NamedCredential | None:
+    """Return the named credential that a certificate claims, if any. `issued_under` tells whether it is true."""
+    claim = _claim_in(x509.load_der_x509_certificate(der))
+    return claim and claim[0]
+
+
+def _claim_in(leaf: x509.Certificate) -> tuple[grants.NamedCredential, bytes] | None:
+    try:
+        names = leaf.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+        (claim,) = names.get_values_for_type(x509.UniformResourceIdentifier)
+        text, _, proof = claim.removeprefix(_CLAIM).rpartition(".")
+        return grants.parse(text), bytes.fromhex(proof)
+    except (
+        x509.ExtensionNotFound,
+        x509.DuplicateExtension,
+        x509.UnsupportedGeneralNameType,
+        ValueError,
+        BadConfig,
+    ):
+        return None
+
+
 @functools.lru_cache(maxsize=4096)
-def issued_under(der: bytes, secret: str, role: Role) -> bool:
-    """Return whether this secret's authority for the role signed the certificate itself."""
+def issued_under(der: bytes, secret: str, holder: Holder) -> bool:
+    """Return whether a holder, with its key from this secret, has signed the certificate itself, or its claim."""
     leaf = x509.load_der_x509_certificate(der)
-    return signed_by(secret, role, leaf.signature, leaf.tbs_certificate_bytes)
+    if isinstance(holder, Role):
+        return signed_by(secret, holder, leaf.signature, leaf.tbs_certificate_bytes)
+    claim = _claim_in(leaf)
+    public = leaf.public_key()
+    if claim is None or not isinstance(public, Ed25519PublicKey):
+        return False
+    return signed_by(secret, holder, claim[1], _CLAIM_SCHEME + public.public_bytes_raw())
 
 
 class TlsStream:
@@ -361,10 +399,24 @@ _FAILURES = (
 """Reasons of a failed handshake: a short one for counters, a pattern in OpenSSL's text, and a sentence."""
 
 
-def explain(error: ssl.SSLError, where: str) -> tuple[str, str]:
+def explain(error: ssl.SSLError, where: str, own_secret: str = "") -> tuple[str, str]:
     """Explain a failed handshake: a short reason for counters, and a sentence."""
     text = f"{getattr(error, 'verify_message', '') or ''} {error}".lower()
     for reason, pattern, sentence in _FAILURES:
-        if re.search(pattern, text):
-            return reason, sentence.format(where)
+        if not re.search(pattern, text):
+            continue
+        if reason == "secret" and role_of(own_secret) is not Role.NODE:
+            return reason, _unknown_credential(where, own_secret, is_own_cluster="unknown" in text)
+        return reason, sentence.format(where)
     return "handshake", f"{where}: the TLS handshake failed ({error.reason or error})"
+
+
+def _unknown_credential(where: str, credential: str, *, is_own_cluster: bool) -> str:
+    """`is_own_cluster` says that this side has accepted the node, and the node has then refused this side."""
+    named = named_in(credential)
+    if named is not None and is_own_cluster:
+        return f"{where} does not know named credentials such as {named.name!r}; upgrade it to laila 0.2.0 or later"
+    return (
+        f"{where} does not accept {named or 'this credential'}, which is from before a rotation of the secret, or for "
+        "another cluster; ask whoever runs the cluster for a current one"
+    )

@@ -1,8 +1,9 @@
 """The content of frames: hello, requests, answers and errors, as msgpack, checked when received.
 
 A request's envelope is `[op, pool, route, arguments]`. `route` is nil, `["to", peer]` (relay this request to that peer
-of yours) or `["from", id, name, role]` (relayed for that peer). Records stay encoded: their heads are in the envelope,
-their buffers are the message's buffers, and `counts` has the number of buffers of each head (nil: there are none).
+of yours) or `["from", id, name, role]` (relayed for that peer), which its named credential may follow. Records stay
+encoded: their heads are in the envelope, their buffers are the message's buffers, and `counts` has the number of
+buffers of each head (nil: there are none).
 """
 
 from __future__ import annotations
@@ -188,6 +189,8 @@ def unpack_call(envelope: bytes) -> Call:
         raise ProtocolError("the other side sent a pool name that is not a string")
     match route:
         case None | ["to", str()] | ["from", str(), str(), int(1 | 2 | 3)]:
+            return op, pool, route, arguments
+        case ["from", str(), str(), int(1 | 2), str()]:
             return op, pool, route, arguments
     raise ProtocolError("the other side sent a route that cannot be read")
 
