@@ -46,7 +46,7 @@ from laila.agents.tasks import MAX_RETRY_DELAY, Moment, Status, TaskState
 from laila.agents.wakeups import Watch
 from laila.agents.worker import AgentParts, RunSummary, Terminated, Work, Worker
 from laila.artifacts import Signer, TrustSet, default_identity
-from laila.artifacts.signing import agent_id_of
+from laila.artifacts.signing import agent_id_of, why_uncertified
 from laila.connection.opening import Storage, directory_of, identity_for, secret_for
 from laila.errors import (
     ArtifactError,
@@ -185,6 +185,7 @@ class DistributedAgent(AgentDirectory):
         self._closing_threads: set[int] = set()
         """Those in which `close` has interrupted a method."""
         secret = secret_for(shared_path, secret)
+        self._secret = secret
         self._needs_certificate = secret is not None and trust is None and not isinstance(identity, Signer)
         if not isinstance(identity, Signer):
             identity = Signer.of(
@@ -196,7 +197,7 @@ class DistributedAgent(AgentDirectory):
         directory_of(shared_path, locks)
         super().__init__(shared_path, trust, secret=secret, clock=clock, create=True)
         self.node = node_name(node)
-        self._storage.signatures.signer = identity
+        self._storage.signatures.signer = identity.for_application(self._storage.application)
         if isinstance(self._storage, VolumeStorage):
             files = self._storage.files
             example = 'DistributedAgent(id, path, locks="redis://HOST")'
@@ -941,8 +942,8 @@ class DistributedAgent(AgentDirectory):
         self._require_open()
         if self._needs_certificate and self._storage.signatures.signer.certificate is None:
             raise Denied(
-                f"agent {self.agent_id!r} has a read-only credential, so the cluster could not read what it writes: "
-                "name the secret or the read-write credential in LAILA_SECRET_FILE"
+                f"the cluster could not read what agent {self.agent_id!r} writes: it "
+                f"{why_uncertified(self._secret, self._storage.application)}"
             )
 
     def _register(self, registration: Registration, *, repair: bool = False) -> str:

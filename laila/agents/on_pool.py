@@ -75,8 +75,11 @@ class PoolStorage(AgentStorage):
         self._table = table
         self.location = table.location
         self.argument = table.argument
+        self.application = table.application
         self.signatures = Signatures(
-            trust.with_certificate_source(partial(rows.certificates, table), table.argument)
+            trust.for_application(table.application).with_certificate_source(
+                partial(rows.certificates, table), table.argument
+            )
         )
         self.clock = AgentClock(table.clock.recent if clock is SYSTEM else clock.now, clock)
         self.beats = _HeartbeatRows(table, self.clock, _BEATS)

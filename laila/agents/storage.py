@@ -51,6 +51,8 @@ class RegistrationChange(Protocol):
 class AgentStorage(Protocol):
     argument: StoreArgument | None
     location: str
+    application: str = ""
+    """The application whose part of a pool this is."""
     signatures: Signatures
     clock: AgentClock
     beats: Heartbeats

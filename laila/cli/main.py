@@ -51,7 +51,11 @@ _GROUPS = {
     },
     "run nodes": {
         "node": ("laila.cli.node.node", "run a node until it is stopped"),
-        "secret": ("laila.cli.secret.GROUP", "generate or rotate the secret, and derive credentials"),
+        "secret": ("laila.cli.secret.GROUP", "generate or rotate the secret of the nodes"),
+        "credential": (
+            "laila.cli.credentials.GROUP",
+            "create, list and revoke the credentials of applications",
+        ),
         "id": ("laila.cli.identity.node_id", "print the node id of a key, for access rules"),
         "status": ("laila.cli.status.status", "show the state of a node"),
         "peers": ("laila.cli.status.peers", "show a node's links to its peers"),

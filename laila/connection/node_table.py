@@ -15,7 +15,7 @@ from laila.coordination.survey import Survey
 from laila.coordination.table import RowWrite, StoredRow, Table, TableInfo, Waiters
 from laila.entries.lock_operations import lock_request
 from laila.entries.table_operations import MAX_KEYS, TABLE_SERVICE, TableRequest
-from laila.errors import BadConfig, DeadlineExceeded, LailaError, PeerLost, StorageError
+from laila.errors import BadConfig, Closed, DeadlineExceeded, LailaError, PeerLost, StorageError
 from laila.net.futures import Future
 from laila.net.link_future import LinkFuture
 from laila.net.long_poll import MAX_HOLD
@@ -141,6 +141,12 @@ class NodeTable(Table):
                 node = view._replace(nodes=others).pick()
             else:
                 return written
+
+    def revocation(self) -> str:
+        try:
+            return self._nodes().revocation
+        except Closed:
+            return ""
 
     def has_transactions(self) -> bool:
         return self._is_direct()

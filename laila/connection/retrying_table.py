@@ -122,6 +122,9 @@ class RetryingTable(Table):
             return written
         return self._own_version(RowWrite(key, version, value, summary), doubts)
 
+    def revocation(self) -> str:
+        return self._table.revocation()
+
     def has_transactions(self) -> bool:
         return self._repeat(self._table.has_transactions)
 

@@ -21,15 +21,13 @@ from laila.coordination.survey import Survey
 from laila.coordination.table import APPLICATION_SEPARATOR, ListedRow, RowWrite, StoredRow, Table, TableInfo
 from laila.servers.server_address import with_application
 from laila.system.name_rules import is_application_name
-
-_COMMON_SPACES = ("certificates", "restores")
-"""The spaces that describe the whole storage: whose signatures count, and when it was last restored."""
+from laila.trust.grants import COMMON_SPACES
 
 
 def application_key(application: str, key: str) -> str:
     """Return the key, or the space, under which the whole table has one of an application. "" means none."""
     space, slash, name = key.partition("/")
-    if not application or space in _COMMON_SPACES:
+    if not application or space in COMMON_SPACES:
         return key
     return f"{space}{APPLICATION_SEPARATOR}{application}{slash}{name}"
 
@@ -107,6 +105,9 @@ class ApplicationTable(Table):
 
     def put(self, key: str, version: str | None, value: Buffer = b"", summary: bytes = b"") -> str | None:
         return self._table.put(self._key(key), version, value, summary)
+
+    def revocation(self) -> str:
+        return self._table.revocation()
 
     def has_transactions(self) -> bool:
         return self._table.has_transactions()

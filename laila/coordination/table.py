@@ -212,6 +212,10 @@ class Table(Closable):
         """Make a call on this table, and repeat it during an outage if the table does so with its own."""
         return call()
 
+    def revocation(self) -> str:
+        """Return why this process's credential has ended, or "" unless a node has said so. It never waits."""
+        return ""
+
     def has_transactions(self) -> bool:
         """Return whether `write_all` is atomic, and takes one request."""
         return False

@@ -31,8 +31,8 @@ from laila.system.memory import buffers
 from laila.system.name_rules import is_application_name
 from laila.system.runtime.subscriptions import Subscription, Wake
 
-_UPKEEP = ("certificates", "plain", "removed", *LOCK_SPACES)
-"""These small rows may use a disk's reserve, because locks, a removal and a rotation of the secret need them."""
+_UPKEEP = ("certificates", "credentials", "plain", "removed", *LOCK_SPACES)
+"""These small rows may use a disk's reserve, because locks, a removal, a revocation and a rotation need them."""
 
 
 def replica_key(key: str) -> bytes:

@@ -13,6 +13,7 @@ import apsw
 
 from laila.errors import LailaError, NotLeader, StorageError
 from laila.replication import timeouts
+from laila.replication.grants import ReplicaGrants
 from laila.replication.member.exchange import Superseded
 from laila.replication.member.host import Host, Reply
 from laila.replication.member.member import Member, Reopen
@@ -83,14 +84,18 @@ class Replica:
         if self.member is None and is_full(self.error):  # the first attempt has given up the reserve
             self._guard(self._open)
 
-    def handle(self, request: Request, reply: Reply, role: Role = Role.NODE) -> None:
-        """Answer a request of a caller with this role, now or later, exactly once."""
+    def handle(
+        self, request: Request, reply: Reply, role: Role = Role.NODE, grants: ReplicaGrants | None = None
+    ) -> None:
+        """Answer a request now or later, exactly once. If its caller has `grants`, those have admitted it."""
         if self._requests is None:
             reply(NotLeader(str(self.error)))
             return
         token = object()
         self._unanswered[token] = reply
-        self._guard(partial(self._handle, self._requests, request, partial(self._answer, token), role))
+        self._guard(
+            partial(self._handle, self._requests, request, partial(self._answer, token), role, grants)
+        )
 
     def tick(self) -> None:
         if self.member is not None:
@@ -155,9 +160,11 @@ class Replica:
         self._requests.flush()
         return more
 
-    def _handle(self, requests: Requests, request: Request, reply: Reply, role: Role) -> None:
+    def _handle(
+        self, requests: Requests, request: Request, reply: Reply, role: Role, grants: ReplicaGrants | None
+    ) -> None:
         try:
-            requests.handle(request, reply, role)
+            requests.handle(request, reply, role, grants)
         except LailaError as error:
             if isinstance(error, StorageError) and type(request) is Deliver:
                 raise

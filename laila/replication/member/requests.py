@@ -37,6 +37,7 @@ from laila.replication.commands import (
     decode_part,
     pack,
 )
+from laila.replication.grants import ReplicaGrants
 from laila.replication.member import checks, label_changes
 from laila.replication.member.clock import bounded
 from laila.replication.member.exchange import Superseded
@@ -86,16 +87,21 @@ class Requests:
         self._handlers = {kind: getattr(self, f"_{kind.__struct_config__.tag}") for kind in kinds}
         self._role = Role.NODE
         """The role of the current request."""
+        self._grants: ReplicaGrants | None = None
+        """Those of its caller, if that has a named credential."""
         self._running = Counter[tuple[Role, bool]]()
         self._is_reading = False
         self._gave_way_at = -math.inf
         self._views: list[tuple[Reply, float]] = []
         self._version = self._view_version()
 
-    def handle(self, request: protocol.Request, reply: Reply, role: Role) -> None:
+    def handle(
+        self, request: protocol.Request, reply: Reply, role: Role, grants: ReplicaGrants | None = None
+    ) -> None:
         """Answer a request now or later. Raises a LailaError to refuse it."""
         own = self._member.directory.identity.store
         self._role = role
+        self._grants = grants
         if request.store and request.store != own:
             raise MixedReplicas(f"it belongs to another store ({own[:8]})" if own else "it is blank")
         if type(request) in _TRANSFERS and self._member.disk.hangs:
@@ -350,15 +356,15 @@ class Requests:
         leadership = self._member.lead()
         if request.transaction.parts:
             leadership.require_values(request)
-            return self._write_parts(request)
+            return self._write_parts(request, self._grants)
         leadership.write(reply, request, Footprint.of(request.transaction.operations))
         return None
 
-    async def _write_parts(self, request: protocol.Write) -> Any:
+    async def _write_parts(self, request: protocol.Write, grants: ReplicaGrants | None) -> Any:
         footprint = Footprint()
         accesses = Accesses()
         damaged = await self._tasks.run(
-            partial(_check_parts, self._member.directory.values, request, footprint, accesses)
+            partial(_check_parts, self._member.directory.values, request, footprint, accesses, grants)
         )
         if damaged is not None:
             await self._transfers.inspect(damaged, dict(request.values)[damaged])
@@ -415,12 +421,23 @@ class Requests:
             self._retention.reservations.add(self._retention.lease(WRITE, token), values)
             self._member.exchange.free_bytes = housekeeping.free_bytes
 
-    async def _spread(self, reply: Reply, request: protocol.Spread) -> Any:
+    def _spread(self, reply: Reply, request: protocol.Spread) -> Task[Any]:
+        return self._spread_values(request, self._grants)
+
+    async def _spread_values(self, request: protocol.Spread, grants: ReplicaGrants | None) -> Any:
         """Return the digests that the leader lacks, or else what `Leadership.spread` answers."""
         self._member.lead()
         lease = self._retention.lease(WRITE, request.lease)
         values = dict(request.values)
-        if lacking := await self._transfers.verify(lease, values):
+        unseen = {}
+        if grants is not None:  # its caller must upload these, even if they are here
+            unseen = {
+                digest: size
+                for digest, size in values.items()
+                if digest not in lease.verified and not grants.has_seen(digest)
+            }
+        others = {digest: size for digest, size in values.items() if digest not in unseen}
+        if lacking := unseen | await self._transfers.verify(lease, others):
             if not lease.verified.keys().isdisjoint(lacking):
                 raise BadValue("a large value has another size than the one that was given")
             self._reserve(request.lease, lacking, frees_space=request.frees_space)
@@ -664,7 +681,11 @@ class Requests:
 
 
 def _check_parts(
-    values: Values, request: protocol.Write, footprint: Footprint, accesses: Accesses
+    values: Values,
+    request: protocol.Write,
+    footprint: Footprint,
+    accesses: Accesses,
+    grants: ReplicaGrants | None,
 ) -> bytes | None:
     """In a job: check and measure a transaction's parts. Return the digest of a damaged one. Raises BadValue."""
     sizes = dict(request.values)
@@ -683,6 +704,8 @@ def _check_parts(
                 raise InvalidRequest.to(
                     "a replica", f"in a part of its transaction, {error!s:.200}"
                 ) from None
+            if grants is not None:
+                grants.check_operations(part)
             for operation in part:
                 footprint.add(operation)
                 accesses.add(operation)
