@@ -12,10 +12,18 @@ from laila.codec import Buffer
 from laila.connection.pool_nodes import Node, PoolNodes, result_of
 from laila.coordination.lock_queue import NAMED_LOCKS, LockAnswers, LockCall, Reply, Submission
 from laila.coordination.survey import Survey
-from laila.coordination.table import RowWrite, StoredRow, Table, TableInfo, Waiters
+from laila.coordination.table import RowWrite, SizedRow, StoredRow, Table, TableInfo, Waiters
 from laila.entries.lock_operations import lock_request
 from laila.entries.table_operations import MAX_KEYS, TABLE_SERVICE, TableRequest
-from laila.errors import BadConfig, Closed, DeadlineExceeded, LailaError, PeerLost, StorageError
+from laila.errors import (
+    BadConfig,
+    Closed,
+    DeadlineExceeded,
+    LailaError,
+    PeerLost,
+    StorageError,
+    UpgradeRequired,
+)
 from laila.net.futures import Future
 from laila.net.link_future import LinkFuture
 from laila.net.long_poll import MAX_HOLD
@@ -165,6 +173,25 @@ class NodeTable(Table):
         if self._is_direct():
             return self._replicas.names(space, limit)
         return list(self._call(TableRequest("names", self._pool, [space], limit=limit), list[str])[0])
+
+    def names_from(self, space: str, prefix: str, after: str = "") -> tuple[list[str], bool]:
+        if self._is_direct():
+            return self._replicas.names_from(space, prefix, after)
+        request = TableRequest("names_from", self._pool, [f"{space}/{prefix}"], after or None)
+        try:
+            page: tuple[list[str], bool] = self._call(request, tuple[list[str], bool])[0]
+        except UpgradeRequired:
+            return [name for name in self.names(space) if name.startswith(prefix) and name > after], False
+        return page
+
+    def sized(self, keys: Sequence[str]) -> list[SizedRow | None]:
+        if self._is_direct():
+            return self._replicas.sized(keys)
+        return [
+            row
+            for request in self._batches("sized", keys)
+            for row in self._call(request, list[SizedRow | None])[0]
+        ]
 
     def wait(self, key: str, version: str | None, timeout: float, *, patient: bool = False) -> bool:
         seconds = float(min(max(timeout, 0.0), MAX_HOLD))

@@ -15,7 +15,7 @@ from laila.connection.detached import run_detached
 from laila.connection.retries import LARGE_WRITE, MAX_OUTAGE, retry_pauses
 from laila.coordination.lock_queue import LockCall, Reply, Submission
 from laila.coordination.survey import Survey
-from laila.coordination.table import ListedRow, RowWrite, StoredRow, Table, TableInfo
+from laila.coordination.table import ListedRow, RowWrite, SizedRow, StoredRow, Table, TableInfo
 from laila.errors import Closed, LailaError, OutcomeUnknown, StorageError, Unreachable
 from laila.pools.backend import MAYBE_CHANGED, is_transient, may_have_run
 from laila.system.runtime import deadlines, interrupts, reentry
@@ -99,6 +99,12 @@ class RetryingTable(Table):
 
     def names(self, space: str, limit: int | None = None) -> list[str]:
         return self._repeat(partial(self._table.names, space, limit))
+
+    def names_from(self, space: str, prefix: str, after: str = "") -> tuple[list[str], bool]:
+        return self._repeat(partial(self._table.names_from, space, prefix, after))
+
+    def sized(self, keys: Sequence[str]) -> list[SizedRow | None]:
+        return self._repeat(partial(self._table.sized, keys))
 
     def listing(self, space: str) -> list[ListedRow]:
         return self._repeat(partial(self._table.listing, space))

@@ -18,7 +18,15 @@ from msgspec.structs import replace
 from laila.codec import Buffer
 from laila.coordination.lock_queue import LockCall, Reply, Submission
 from laila.coordination.survey import Survey
-from laila.coordination.table import APPLICATION_SEPARATOR, ListedRow, RowWrite, StoredRow, Table, TableInfo
+from laila.coordination.table import (
+    APPLICATION_SEPARATOR,
+    ListedRow,
+    RowWrite,
+    SizedRow,
+    StoredRow,
+    Table,
+    TableInfo,
+)
 from laila.servers.server_address import with_application
 from laila.system.name_rules import is_application_name
 from laila.trust.grants import COMMON_SPACES
@@ -120,6 +128,12 @@ class ApplicationTable(Table):
 
     def names(self, space: str, limit: int | None = None) -> list[str]:
         return self._table.names(self._key(space), limit)
+
+    def names_from(self, space: str, prefix: str, after: str = "") -> tuple[list[str], bool]:
+        return self._table.names_from(self._key(space), prefix, after)
+
+    def sized(self, keys: Sequence[str]) -> list[SizedRow | None]:
+        return self._table.sized(self._keys(keys))
 
     def listing(self, space: str) -> list[ListedRow]:
         return self._table.listing(self._key(space))

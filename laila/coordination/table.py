@@ -81,6 +81,13 @@ class RowWrite(NamedTuple):
     summary: bytes = b""
 
 
+class SizedRow(NamedTuple):
+    """The summary of a row, and its stored bytes: those of its value, and in a pool a few hundred more."""
+
+    size: int
+    summary: bytes
+
+
 class ListedRow(NamedTuple):
     """A row's name, and the hints that a listing gives about it.
 
@@ -167,6 +174,17 @@ class Table(Closable):
     @abstractmethod
     def names(self, space: str, limit: int | None = None) -> list[str]:
         """Return the names in a space, sorted. With a `limit`, return any that many."""
+
+    @abstractmethod
+    def names_from(self, space: str, prefix: str, after: str = "") -> tuple[list[str], bool]:
+        """Return names that begin with a prefix, and whether more follow. For those, pass the last name as `after`.
+
+        Replicas return a page at a time, in the order of their keys. A pool returns all of them, sorted.
+        """
+
+    @abstractmethod
+    def sized(self, keys: Sequence[str]) -> list[SizedRow | None]:
+        """Return the size and the summary of each row."""
 
     @abstractmethod
     def applications(self, space: str) -> list[str]:

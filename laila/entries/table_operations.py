@@ -36,6 +36,8 @@ OPERATIONS = {
     "survey": 1,
     "locks": 0,
     "names": 1,
+    "names_from": 1,
+    "sized": None,
     "applications": 1,
     "summary": 1,
     "put": 1,
@@ -161,6 +163,13 @@ class TableRequest(NamedTuple):
                 result = table.status_bytes(self.keys)
             case "names":
                 result = table.names(self.keys[0], self.limit)
+            case (
+                "names_from"
+            ):  # the key is the space with the prefix, and the version is the name before the page
+                space, _, prefix = self.keys[0].partition("/")
+                result = list(table.names_from(space, prefix, self.version or ""))
+            case "sized":
+                result = [row and list(row) for row in table.sized(self.keys)]
             case "applications":
                 result = table.applications(self.keys[0])
             case "application_names":

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import os
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import cached_property, partial
 from itertools import islice
@@ -21,6 +21,7 @@ from laila.coordination.table import (
     APPLICATION_SEPARATOR,
     DirectTable,
     ListedRow,
+    SizedRow,
     StoredRow,
     TableInfo,
     status_byte_of,
@@ -222,8 +223,22 @@ class PoolTable(DirectTable):
         return (current and current[1]) != version
 
     def names(self, space: str, limit: int | None = None) -> list[str]:
+        return self._names(space, islice(self._rows_from(f"{ROW_PREFIX}{space}/"), limit))
+
+    def names_from(self, space: str, prefix: str, after: str = "") -> tuple[list[str], bool]:
+        starts = [prefix, _HASHED] if prefix else [""]  # a long name is stored as its hash
+        keys = (key for start in starts for key in self._rows_from(f"{ROW_PREFIX}{space}/{start}"))
+        return [name for name in self._names(space, keys) if name.startswith(prefix) and name > after], False
+
+    def sized(self, keys: Sequence[str]) -> list[SizedRow | None]:
+        stored = list(map(record_key, keys))
+        found = zip(self._tagged.sizes(stored), self._heads(stored), strict=True)
+        return [SizedRow(size, head.summary) if size and head else None for size, head in found]
+
+    def _names(self, space: str, keys: Iterable[str]) -> list[str]:
+        """Return the sorted names of the rows in these records."""
         prefix = f"{ROW_PREFIX}{space}/"
-        names = {key[len(prefix) : -len(TABLE_ROW)] for key in islice(self._rows_from(prefix), limit)}
+        names = {key[len(prefix) : -len(TABLE_ROW)] for key in keys}
         hashed = [name for name in names if name.startswith(_HASHED)]
         heads = self._heads([prefix + name + TABLE_ROW for name in hashed]) if hashed else ()
         long_names = [head.key.partition("/")[2] for head in heads if head]

@@ -15,17 +15,18 @@ from laila.coordination.table import (
     FILE_SPACE,
     DirectTable,
     RowWrite,
+    SizedRow,
     StoredRow,
     TableInfo,
     space_of,
 )
 from laila.replication.batch import Batch, Value
-from laila.replication.client import Client
+from laila.replication.client import END, Client
 from laila.replication.commands import ABSENT, FILE, FILE_SUFFIX, Row
 from laila.replication.commands import ROW as ROW
 from laila.replication.leader_wait import LeaderWait
 from laila.replication.loading import Allocate
-from laila.replication.protocol import ANY, AwaitRow, GetStatus
+from laila.replication.protocol import ANY, AwaitRow, GetStatus, Scan
 from laila.replication.surveys import applications_on, survey_replicas
 from laila.system.memory import buffers
 from laila.system.name_rules import is_application_name
@@ -117,6 +118,19 @@ class ReplicaTable(DirectTable):
     def names(self, space: str, limit: int | None = None) -> list[str]:
         prefix = FILE if space == FILE_SPACE else replica_key(f"{space}/")
         return sorted(self._client().scan(prefix, name_of, first_page=limit is not None)[:limit])
+
+    def names_from(self, space: str, prefix: str, after: str = "") -> tuple[list[str], bool]:
+        first = (FILE if space == FILE_SPACE else replica_key(f"{space}/")) + prefix.encode()
+        start = replica_key(f"{space}/{after}") + b"\0" if after else first
+        page, more = self._client().read(Scan(ANY, start, first + END))
+        names = (name_of(Row._make(fields)) for fields in page)
+        return [
+            name for name in names if name.startswith(prefix)
+        ], more  # "a." begins the key of the artifact "a"
+
+    def sized(self, keys: Sequence[str]) -> list[SizedRow | None]:
+        rows = self._client().get(list(map(replica_key, keys)), values=False)
+        return [row and SizedRow(row.size, row.summary or b"") for row in rows]
 
     def applications(self, space: str) -> list[str]:
         prefix = f"{space}{APPLICATION_SEPARATOR}"

@@ -9,6 +9,8 @@ from __future__ import annotations
 
 import contextlib
 import time
+from collections.abc import Iterator
+from contextvars import ContextVar
 from dataclasses import replace
 from typing import Any, NamedTuple
 
@@ -19,6 +21,8 @@ from laila.replication import timeouts
 from laila.replication.addresses import NodesAddress
 from laila.replication.links import Links
 from laila.trust.keyring import Secret
+
+_application = ContextVar("application", default="")
 
 
 class ServedPool(NamedTuple):
@@ -57,11 +61,19 @@ def _first_answer(address: NodesAddress, links: Links, deadline: float) -> dict[
         time.sleep(timeouts.TICK / 20)
 
 
+@contextlib.contextmanager
+def opening_application(application: str) -> Iterator[None]:
+    """Have the advice of `refuse_pool` name this application. A client of replicas knows only their members."""
+    with _application.set(application):
+        yield
+
+
 def refuse_pool(address: NodesAddress, pools: dict[str, ServedPool]) -> None:
     """Raise BadConfig if an address that should name replicas names one of these pools."""
     pool = pools.get(address.name)
     if pool is None:
         return
+    address = replace(address, application=address.application or _application.get())
     if pool.replica:
         raise BadConfig(
             f"{address.name!r} is a pool of these nodes, but this needs its replicas; write {pool.replica!r} "
