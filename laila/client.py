@@ -22,8 +22,16 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from laila.connection.calls import take_step
 from laila.connection.dispatcher import Dispatcher
+from laila.connection.embedded.address import (
+    EmbeddedAddress,
+    is_embedded,
+    is_plainly_a_path,
+    require_existing,
+)
+from laila.connection.embedded.clock import clock_in
+from laila.connection.embedded.directory import StoreDirectory
 from laila.connection.node_table import NodeTable
-from laila.connection.opening import TableSource, is_store_address, open_pool
+from laila.connection.opening import TableSource, is_store_address, open_pool, open_table, with_store_clock
 from laila.connection.retries import MAX_OUTAGE
 from laila.connection.retrying_table import RetryingTable
 from laila.connection.routes import NodesRoute, Route, ServerRoute
@@ -60,11 +68,14 @@ STORE_ENV = "LAILA_STORE"
 _LOCK_TIMEOUT: float = deadlines.DefaultTimeout(30.0)
 _LOCK_OPTIONS = ("ttl", "prefix")
 """The options of an address that concern only its locks, as in `laila lock`."""
-_EXAMPLES = "laila://HOST:PORT/cluster/APPLICATION, postgresql://USER@HOST/DATABASE or s3://BUCKET/PREFIX"
+_EXAMPLES = (
+    "laila://HOST:PORT/cluster/APPLICATION, postgresql://USER@HOST/DATABASE, s3://BUCKET/PREFIX, or ./DIRECTORY for "
+    "an embedded store"
+)
 
 
 def connect(
-    address: str | None = None,
+    address: str | os.PathLike[str] | None = None,
     *,
     secret: Secret | None = None,
     identity_dir: str | os.PathLike[str] | None = None,
@@ -73,7 +84,8 @@ def connect(
     """Return an application's client for the entries, locks, artifacts and tasks at one address.
 
     Nothing is contacted until the first call, so the result can be a global of a module. One node is enough: the client
-    learns of the others, and goes on with them when that one fails. docs/library/connection.md has the details.
+    learns of the others, and goes on with them when that one fails. A directory is opened at once as an embedded store,
+    which needs no node and no secret. docs/library/connection.md has the details.
 
     Example:
         >>> import laila
@@ -85,16 +97,19 @@ def connect(
 
     Args:
         address: `laila://HOST:PORT[,HOST:PORT…]/POOL[/APPLICATION]`, or the address of a `PostgresPool` or an `S3Pool`,
-            which may have the option `application`. An application shares no names with others. Defaults to
-            LAILA_STORE.
+            or a directory such as `./data`, which is created if it is missing. All but the first may have the option
+            `?application=NAME`. An application shares no names with others. Defaults to LAILA_STORE.
         secret: A credential or the cluster's secret, or the `Path` of its file. Defaults to the file in
             LAILA_SECRET_FILE. Nodes require one. On a server, it makes the processes trust each other's signatures.
+            An embedded store ignores it.
         identity_dir: A directory from `laila id`, for nodes whose access rules allow only certain ids. Any number of
             processes may use it at once. Its key also signs artifacts and results. Defaults to LAILA_IDENTITY_DIR.
         timeout: Seconds for which a call waits for the nodes or the server, as during a restart.
 
     Raises:
-        BadConfig: There is no address, or it is invalid; nodes need a secret; or `identity_dir` has no key.
+        BadConfig: There is no address, or it is invalid; nodes need a secret; `identity_dir` has no key; or the
+            directory has something other than an embedded store.
+        StorageError: The embedded store cannot be opened.
     """
     return Connection(address, secret=secret, identity_dir=identity_dir, timeout=timeout)
 
@@ -143,7 +158,7 @@ class Connection(MemoryApi, TableSource, Closable):
 
     def __init__(
         self,
-        address: str | None = None,
+        address: str | os.PathLike[str] | None = None,
         *,
         secret: Secret | None = None,
         identity_dir: str | os.PathLike[str] | None = None,
@@ -154,13 +169,16 @@ class Connection(MemoryApi, TableSource, Closable):
             raise BadConfig(f"timeout must be a positive number of seconds, not {timeout!r}")
         self.timeout = timeout
         self._given_address = address
-        self._keyring = cluster_keyring(secret)
         self._identity = client_identity(identity_dir)
         self._secret_file = secret.absolute() if isinstance(secret, Path) else None
         self._identity_dir = Path(identity_dir).absolute() if identity_dir else None
         self._nodes_address: NodesAddress | None = None
         self._pool: Pool | None = None
-        if is_node(address):
+        self._embedded: EmbeddedAddress | None = None
+        if is_plainly_a_path(address) or is_embedded(address):
+            self._open_embedded(address)
+        elif is_node(address):
+            self._keyring = cluster_keyring(secret)
             options, plain = split("a connection", address, (*_LOCK_OPTIONS, "timeout"), {})
             self._nodes_address = NodesAddress.parse(plain, DEFAULT_POOL)
             self._nodes_address.require_ports()
@@ -168,6 +186,7 @@ class Connection(MemoryApi, TableSource, Closable):
             if self._keyring is None:
                 raise BadConfig(f"{self.address} needs a credential; set LAILA_SECRET_FILE, or pass secret=")
         else:
+            self._keyring = cluster_keyring(secret)
             # It connects on first use, and again in a forked child.
             self._pool = open_pool(split("a connection", address, _LOCK_OPTIONS, {})[1])
             self._pool.nickname = self._pool.place
@@ -182,6 +201,20 @@ class Connection(MemoryApi, TableSource, Closable):
         self._token = os.urandom(8).hex()
         _connections[self._token] = self
         at_exit_once(_finish_at_exit)  # now, so that the program's later exit handlers run first
+
+    def _open_embedded(self, address: str) -> None:
+        from laila.connection.embedded.pool import open_embedded
+
+        self._embedded = EmbeddedAddress.parse(address)
+        self.address = str(self._embedded)
+        split(
+            "a connection", f"?{self._embedded.query}", (*_LOCK_OPTIONS, "timeout"), {}
+        )  # checks their values
+        directory = StoreDirectory(self._embedded.root)
+        directory.create(self.timeout)
+        self._keyring = directory.open(self.timeout)
+        self._pool = open_embedded(self._embedded, self.timeout)
+        self._pool.nickname = self._pool.place
 
     # -- the other parts --
 
@@ -304,6 +337,10 @@ class Connection(MemoryApi, TableSource, Closable):
         from laila.locks.lock_server import ServerSettings
         from laila.locks.table_lock import TableService, connect_table
 
+        if self._embedded is not None:
+            settings = ServerSettings.parse(f"?{self._embedded.query}", {"ttl": ttl})[0]
+            clock = clock_in(StoreDirectory(self._embedded.root).clock)
+            return TableService(self._table(create=False), settings, clock=clock)
         if self._nodes_address is None:
             rest_before_fork(_rest_all)
             # A renewal needs a shorter timeout than the pool's, so locks have their own connection.
@@ -320,12 +357,14 @@ class Connection(MemoryApi, TableSource, Closable):
         rest_before_fork(_rest_all)
         if self._nodes_address is None:
             assert self._pool is not None
-            table = self._pool.table
-        else:
-            table = table_of(NodeTable(self._nodes_address, self._nodes), self._nodes_address.application)
-        return RetryingTable(table, create=create, timeout=self.timeout, is_detached=self._pool is not None)
+            detached = RetryingTable(self._pool.table, create=create, timeout=self.timeout, is_detached=True)
+            return with_store_clock(detached, self._pool)
+        table = table_of(NodeTable(self._nodes_address, self._nodes), self._nodes_address.application)
+        return RetryingTable(table, create=create, timeout=self.timeout)
 
     def _table_opener(self) -> Callable[[], RetryingTable]:
+        if self._embedded is not None:
+            return partial(open_table, self._embedded.place)
         return partial(_table_of_new_connection, self._given_address, self._keyring, self._identity_dir)
 
     # -- the verbs --
@@ -395,15 +434,18 @@ def _checked_address(address: object) -> str:
         address = os.environ.get(STORE_ENV, "").strip()
         if not address:
             raise BadConfig(f"no address was given; set {STORE_ENV} to one like {_EXAMPLES}")
-    if not isinstance(address, str) or not is_store_address(address):
-        raise BadConfig(f"laila.connect takes an address like {_EXAMPLES}")  # this one may hold a password
-    return address
+    if isinstance(address, str) and is_store_address(address):
+        return address
+    if isinstance(address, str | os.PathLike) and is_plainly_a_path(address):
+        return str(EmbeddedAddress.parse(address))
+    raise BadConfig(f"laila.connect takes an address like {_EXAMPLES}")  # this one may hold a password
 
 
 def _unpickle(pickled: _Pickled) -> Connection:
     original = _connections.get(pickled.token)
     if original is not None:
         return original
+    require_existing(pickled.address)  # this may be another machine
     key = pickled._replace(token="")
     with _unpickling:
         if key not in _unpickled or _unpickled[key]._closed:

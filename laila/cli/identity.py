@@ -52,9 +52,12 @@ def command_policy(arguments: argparse.Namespace) -> Policy:
 
 def optional_secret(arguments: argparse.Namespace) -> Keyring | None:
     """Return the secret of a command that can do without one, wherever it was given. Raises BadConfig."""
+    from laila.connection.opening import embedded_keyring
     from laila.trust.keyring import cluster_keyring, command_keyring
     from laila.trust.secret import is_known
 
+    if (keyring := embedded_keyring(_store_of(arguments))) is not None:
+        return keyring
     # The images set the variable also for containers that get no secret, which `cluster_keyring` allows.
     has_variable = bool(os.environ.get("LAILA_SECRET_FILE"))
     if arguments.secret_file or (not has_variable and is_known(None)):
@@ -62,11 +65,21 @@ def optional_secret(arguments: argparse.Namespace) -> Keyring | None:
     return cluster_keyring()
 
 
+def _store_of(arguments: argparse.Namespace) -> str:
+    """Return the first --store of a command, or else the variable; "" if the command has no such option."""
+    if not hasattr(arguments, "store"):
+        return ""
+    named = arguments.store or os.environ.get("LAILA_STORE", "").strip()
+    return str(named[0] if isinstance(named, list) else named)
+
+
 def command_connection(arguments: argparse.Namespace, address: str) -> Connection:
     """Return `laila.connect(address)` for a command with --secret-file, --identity-dir and --timeout."""
     from laila.client import connect
+    from laila.connection.embedded.address import require_existing
     from laila.replication.addresses import is_node
     from laila.trust.keyring import command_keyring
 
+    require_existing(address)  # in a new store, a command would report that a mistyped one is empty
     secret = command_keyring(arguments.secret_file) if is_node(address) else optional_secret(arguments)
     return connect(address, secret=secret, identity_dir=arguments.identity_dir, timeout=arguments.timeout)

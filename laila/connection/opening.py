@@ -11,6 +11,10 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from laila.connection.embedded.address import EmbeddedAddress, is_embedded
+from laila.connection.embedded.clock import ExactClock, clock_in
+from laila.connection.embedded.directory import StoreDirectory
+from laila.connection.retries import MAX_OUTAGE
 from laila.errors import BadConfig
 from laila.pools.schemes import DURABLE_SERVER_KINDS, open_server_pool, server_kind
 from laila.servers.server_address import split
@@ -37,6 +41,7 @@ _CHOICES = (
 class TableSource(ABC):
     """What stores and agents need of a connection (laila/client.py), which lends them its links."""
 
+    _embedded: EmbeddedAddress | None
     _keyring: Keyring | None
     _identity: Identity | None
 
@@ -50,10 +55,28 @@ class TableSource(ABC):
 
 
 def secret_for(storage: Storage, secret: Secret | None) -> Keyring | None:
-    """Return the keyring of a store or an agent: the one that it was given, or that of its connection."""
+    """Return the keyring of a store or an agent: the one that it was given, or that of its connection.
+
+    An embedded store has its own, so a program that is configured for a cluster can use one as it is.
+    """
+    if (keyring := embedded_keyring(storage)) is not None:
+        return keyring
     if secret is None and isinstance(storage, TableSource):
         return storage._keyring
     return cluster_keyring(secret)
+
+
+def embedded_keyring(storage: Storage) -> Keyring | None:
+    """Return the secret of an embedded store, or None for any other storage. Raises StorageError and BadConfig."""
+    if isinstance(storage, TableSource):
+        return None if storage._embedded is None else storage._keyring
+    directory = _embedded_directory(storage)
+    return None if directory is None else directory.open(MAX_OUTAGE)
+
+
+def _embedded_directory(storage: str | os.PathLike[str] | Pool) -> StoreDirectory | None:
+    address = storage if isinstance(storage, str | os.PathLike) else _checked(storage).place
+    return StoreDirectory(EmbeddedAddress.parse(address).root) if is_embedded(address) else None
 
 
 def identity_for(storage: Storage) -> Identity | None:
@@ -70,13 +93,15 @@ def split_application(address: str) -> tuple[str, str]:
 
 
 def is_store_address(text: str) -> bool:
-    """Return whether this is an address that `laila.connect` takes: of nodes, PostgreSQL or S3."""
-    return text.startswith("laila://") or server_kind(text) in DURABLE_SERVER_KINDS
+    """Return whether this is an address that `laila.connect` takes: of nodes, PostgreSQL, S3 or an embedded store."""
+    return text.startswith("laila://") or server_kind(text) in DURABLE_SERVER_KINDS or is_embedded(text)
 
 
 def directory_of(storage: Storage, locks: object = None) -> Path | None:
-    """Return `storage` if it is a path, and None if it is a pool or an address, for which `locks` raise BadConfig."""
-    if isinstance(storage, os.PathLike) or (isinstance(storage, str) and not _SCHEME.match(storage)):
+    """Return `storage` if it is the path of a shared directory, or else None. Then `locks` raise BadConfig."""
+    is_path = isinstance(storage, os.PathLike) or (isinstance(storage, str) and not _SCHEME.match(storage))
+    if is_path and not is_embedded(storage):
+        assert isinstance(storage, str | os.PathLike)
         return local_path(storage, "the shared directory (an address must be a string)")
     if locks is not None:
         raise BadConfig("a pool needs no lock service, because its writes are conditional; leave out `locks`")
@@ -96,7 +121,8 @@ def open_table(
     """Connect to the table of a pool or an address. Closing it leaves a pool of the caller open.
 
     Args:
-        storage: A pool, the address of a server, or `laila://HOST:PORT[,HOST:PORT…]/POOL[/APPLICATION]`.
+        storage: A pool, the address of a server or of an embedded store, or
+            `laila://HOST:PORT[,HOST:PORT…]/POOL[/APPLICATION]`.
         secret: Authenticates connections to nodes.
         policy: The policy that connects to nodes. Defaults to the active one.
         lazily: Contact no server yet. The first call then raises what this would.
@@ -127,14 +153,22 @@ def open_table(
             info = None if lazily else _info(RetryingTable(table, clock=clock), create=create)
         else:
             table = (
-                opened.enter_context(open_pool(storage, beside))
-                if isinstance(storage, str)
+                opened.enter_context(open_pool(os.fspath(storage), beside))
+                if isinstance(storage, str | os.PathLike)
                 else _checked(storage)
             ).table
             info = None if lazily else _info(table, create=create)
-        return RetryingTable(
+        retrying = RetryingTable(
             table, info, opened.pop_all().close, clock, create=create, is_detached=beside is not None
         )
+        return with_store_clock(retrying, storage)
+
+
+def with_store_clock(table: RetryingTable, storage: str | os.PathLike[str] | Pool) -> RetryingTable:
+    """Let a table of an embedded store follow that store's clock at once. It would ask a server only now and then."""
+    if (directory := _embedded_directory(storage)) is not None:
+        table.clock = ExactClock(clock_in(directory.clock))
+    return table
 
 
 def _info(table: Table, *, create: bool) -> TableInfo:
@@ -143,7 +177,9 @@ def _info(table: Table, *, create: bool) -> TableInfo:
 
 def table_opener(storage: Storage, secret: Secret | None) -> Callable[[], RetryingTable] | None:
     """Return a picklable function that opens the same table in another process, or None if no other can."""
-    if isinstance(storage, str):
+    if isinstance(storage, str | os.PathLike):
+        if is_embedded(storage):  # the other process may have another working directory
+            return partial(open_table, EmbeddedAddress.parse(storage).place)
         return partial(open_table, storage, secret)
     if isinstance(storage, TableSource):
         return storage._table_opener()
@@ -159,10 +195,14 @@ def _table_of_new_pool(opener: Callable[[], Pool]) -> RetryingTable:
 
 
 def open_pool(address: str, beside: Pool | None = None) -> Pool:
-    """Return the pool at the address of a server, which may have the option `application`. Raises BadConfig.
+    """Return the pool at the address of a server or an embedded store, which may have the option `application`.
 
-    `beside` is an open pool of the same address, whose store this one stays with.
+    `beside` is an open pool of the same address, whose store this one stays with. Raises BadConfig.
     """
+    if is_embedded(address):
+        from laila.connection.embedded.pool import open_embedded
+
+        return open_embedded(EmbeddedAddress.parse(address))
     kind = server_kind(address)
     if kind is None or kind not in DURABLE_SERVER_KINDS:
         scheme = address.partition("://")[0] if _SCHEME.match(address) else ""

@@ -18,6 +18,7 @@ from collections.abc import Callable
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
+from laila.connection.embedded.address import is_embedded
 from laila.errors import BadConfig
 from laila.locks.addresses import is_advisory, lock_directory
 from laila.locks.base import Hold, Holder, Lock, LockCapabilities, LockService
@@ -39,6 +40,7 @@ def connect(url: str, **options: Any) -> LockService:
             - A directory for lock files, as a path or as `flock:/mnt/shared/locks`.
             - `laila://HOST:PORT[,HOST:PORT…]/POOL[/APPLICATION]`: a pool that the nodes share, such as `cluster`. The
               credential is the option `secret`, or else in the file that LAILA_SECRET_FILE names.
+            - The directory of an embedded store: the locks of `laila.connect` there.
             - `s3://BUCKET/PREFIX`, with the options of `S3Pool`.
             - `redis://[user:password@]host[:port][/db]`, `rediss://...` for TLS, or `unix:///run/redis.sock`. The
               server must keep its data; see docs/operate/servers.md.
@@ -56,6 +58,8 @@ def connect(url: str, **options: Any) -> LockService:
         UnsafeVolume: Locks on the directory's volume are not known to exclude other nodes.
     """
     scheme = url.partition(":")[0] if lock_directory(url) is None else "flock"
+    if is_embedded(url):
+        scheme = "laila"  # the same locks as those of a connection
     if scheme not in _SCHEMES:
         known = ", ".join(f"{s}:" for s in _SCHEMES)
         raise BadConfig(

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import re
 
+from laila.connection.embedded.address import is_embedded
 from laila.errors import BadConfig
 from laila.servers.server_address import quoted, split
 
@@ -16,7 +17,9 @@ _MANGLED = re.compile(r"""[\s'"]$|\s#|\$[A-Z_{(]""")  # not `$user`, which a sea
 
 
 def lock_directory(url: str) -> str | None:
-    """Return the directory that the address of a lock service names, or None for a server."""
+    """Return the directory that the address of a lock service names, or None for a server or an embedded store."""
+    if is_embedded(url):
+        return None
     scheme, colon, _ = url.partition(":")
     if not colon or "/" in scheme or scheme == "flock":
         return url.removeprefix("flock:")

@@ -67,7 +67,8 @@ class ConnectionLocks:
         if table_ttl not in self._owners:
             self._owners[table_ttl] = self._connect(table_ttl)
         owner = self._owners[table_ttl]
-        service = _Sibling(owner.table, owner.settings if ttl is None else replace(owner.settings, ttl=ttl))
+        settings = owner.settings if ttl is None else replace(owner.settings, ttl=ttl)
+        service = _Sibling(owner.table, settings, clock=owner.clock)
         service.max_outage = self._max_outage
         service._holds = self._holds
         return service

@@ -27,6 +27,9 @@ from typing import ClassVar, Literal, cast
 
 from msgspec.structs import replace
 
+from laila.connection.embedded.address import EmbeddedAddress, is_embedded
+from laila.connection.embedded.clock import clock_in
+from laila.connection.embedded.directory import StoreDirectory
 from laila.connection.opening import open_table
 from laila.coordination.lock_queue import (
     MAX_CALLS,
@@ -360,10 +363,15 @@ def connect_table(
     beside: Pool | None = None,
     **options: float | str | None,
 ) -> TableService:
-    """Return the lock service on nodes or in a pool's server, without contacting it.
+    """Return the lock service in an embedded store, or on nodes or in a pool's server without contacting it.
 
     The arguments are `connect`'s, and `beside` is `open_table`'s.
     """
+    if is_embedded(url):
+        embedded = EmbeddedAddress.parse(url)
+        settings = ServerSettings.parse(f"?{embedded.query}", options)[0]
+        store_clock = clock_in(StoreDirectory(embedded.root).clock)
+        return TableService(open_table(embedded.place), settings, node, clock=store_clock)
     settings, address = ServerSettings.parse(url, options)
     if server_kind(address) == "postgres" and is_advisory(address):
         raise BadConfig("a connection has no advisory locks; open them with laila.locks.connect")

@@ -23,6 +23,8 @@ class ServerClock(Clock):
     """
 
     __slots__ = ("_ask", "_offset", "_read_at", "resolution")
+    is_simulated = False
+    """Whether a test advances this clock. Then time can pass although nobody has been watching."""
 
     def __init__(self, ask: Callable[[], float], resolution: float) -> None:
         self._ask = ask

@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING
 from laila.system.lazy import lazy_names
 
 if TYPE_CHECKING:
+    from laila.connection.embedded.clock import StoreClock
     from laila.lab.checkers.rules import Model, OperationCall
     from laila.lab.run.client import ClientResult, fail, ok, unknown
     from laila.lab.run.node import Node
@@ -52,6 +53,7 @@ __all__ = [
     "OperationCall",
     "RuleBasedWorkload",
     "Step",
+    "StoreClock",
     "System",
     "SystemSession",
     "TrialResult",
@@ -73,6 +75,7 @@ __getattr__ = lazy_names(
         ".cluster": "Cluster",
         ".lab": "Lab",
         ".result": "TrialResult",
+        "laila.connection.embedded.clock": "StoreClock",
         "laila.lab.checkers.rules": "Model OperationCall",
         "laila.lab.run.client": "ClientResult fail ok unknown",
         "laila.lab.run.node": "Node",

@@ -1,5 +1,7 @@
 """The pytest plugin: the fixtures `lab`, `nodes`, `cluster`, `faults` and `history`, two markers, and `--lab-*`.
 
+For unit tests it also has `laila_connection` and `laila_clock`, which need no lab.
+
 pytest loads it wherever laila-kit is installed, so it imports nothing else until a test requests a lab. Consecutive
 tests that need the same lab share it: it is restored between them, and replaced after a failure. Under pytest-xdist
 each worker has its own labs, and sends its summary lines and its part of the job summary to the controller.
@@ -24,6 +26,8 @@ from typing import TYPE_CHECKING, Any, NoReturn
 import pytest
 
 if TYPE_CHECKING:
+    from laila.client import Connection
+    from laila.connection.embedded.clock import StoreClock
     from laila.lab.checkers.operations import Op
     from laila.lab.report.result import RunResult
     from laila.lab.run.node import Node
@@ -338,6 +342,37 @@ def lab(request: pytest.FixtureRequest) -> Iterator[Lab]:
     yield running
     if labs.lab is running:  # otherwise the session ended in the middle of the test
         _finish_test(request.node, running, out)
+
+
+@pytest.fixture
+def laila_connection(_laila_store: tuple[Path, StoreClock]) -> Iterator[Connection]:
+    """A connection to a new embedded store. LAILA_STORE names it, so `laila.connect()` and the commands use it too."""
+    from laila.client import connect
+
+    with connect(_laila_store[0]) as connection:
+        yield connection
+
+
+@pytest.fixture
+def laila_clock(_laila_store: tuple[Path, StoreClock]) -> StoreClock:
+    """The clock of the store of `laila_connection`. `laila_clock.advance(60)` lets a minute pass at once."""
+    return _laila_store[1]
+
+
+@pytest.fixture
+def _laila_store(
+    tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch
+) -> Iterator[tuple[Path, StoreClock]]:
+    from laila.connection.embedded.clock import StoreClock
+    from laila.connection.embedded.directory import StoreDirectory
+    from laila.connection.retries import MAX_OUTAGE
+
+    directory = StoreDirectory(tmp_path_factory.mktemp("laila-store"))
+    directory.create(MAX_OUTAGE)
+    monkeypatch.setenv("LAILA_STORE", str(directory.root))
+    yield directory.root, StoreClock.create(directory.clock)
+    # Each store reserves half a megabyte. A connection that the test has left open may still write there.
+    shutil.rmtree(directory.root, ignore_errors=True)
 
 
 @pytest.fixture

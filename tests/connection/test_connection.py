@@ -17,13 +17,14 @@ from laila import Connection, constant
 from laila.connection.opening import open_pool
 from laila.errors import AccessDenied, BadConfig, BadValue, LockRefused, LockTimeout, NotFound
 from laila.pools import MemoryPool, SqlitePool
+from laila.servers.server_address import with_application
 from laila.trust.authorities import credential
 from laila.trust.identity import Identity
 from laila.trust.keyring import Role
 from tests.coordination.storages import POSTGRES, SEAWEEDFS, opened_storage, serving
 from tests.peering.support import SECRET
 
-STORAGES = ["nodes", POSTGRES, SEAWEEDFS]
+STORAGES = ["nodes", "embedded", POSTGRES, SEAWEEDFS]
 
 
 @pytest.fixture
@@ -34,7 +35,7 @@ def address(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[str]:
 
 def connect(address: str, application: str = "") -> Connection:
     if application:
-        address += f"/{application}" if address.startswith("laila://") else f"&application={application}"
+        address = with_application(address, application)
     return laila.connect(address, secret=SECRET)
 
 

@@ -67,6 +67,9 @@ def opened_storage(kind: str, directory: Path) -> Iterator[Pool | str]:
                 yield stack.enter_context(RedisPool(server.url))
             case "replicas":
                 yield stack.enter_context(laila.ReplicatedPool([directory / name for name in "abc"]))
+            case "embedded":
+                laila.connect(directory / "store").close()
+                yield str(directory / "store")
             case "memory":
                 yield stack.enter_context(MemoryPool())
             case _:

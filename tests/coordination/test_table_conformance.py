@@ -19,7 +19,7 @@ from laila.pools import Pool
 from tests.coordination.storages import POSTGRES, REDIS, S3, SEAWEEDFS, opened_storage
 from tests.peering.support import SECRET
 
-WHOLE_TABLES = ["memory", "files", "sqlite", "replicas", "nodes", REDIS, POSTGRES, S3, SEAWEEDFS]
+WHOLE_TABLES = ["memory", "files", "sqlite", "replicas", "embedded", "nodes", REDIS, POSTGRES, S3, SEAWEEDFS]
 
 
 @pytest.fixture(params=[*WHOLE_TABLES, "application"])

@@ -24,6 +24,7 @@ REPLICA_FORMATS = tuple(f"replica {6 + level}" for level in range(1, LEVEL + 1))
 """The format of a replica at each compatibility level of its store, from the first."""
 SHARED = "shared 1"
 POOL = "pool 1"
+EMBEDDED = "embedded 1"
 
 RECHECK = 1.0
 """Seconds after which a running program reads the file again: a newer build may have upgraded the directory."""
@@ -41,6 +42,8 @@ def unknown_format(where: str, stated: bytes, known: str, record: str) -> Storag
     advice = f"upgrade laila to the release that wrote it, or to a later one; if there was none, {record} is damaged"
     if text in REPLICA_FORMATS:
         advice = "open it with ReplicatedStore, which also reads its log"
+    if text == EMBEDDED:
+        advice = "it is an embedded store, which laila.connect opens"
     return StorageError(
         f"{where} has an unknown format: it is {text!r}, and this program needs {known!r}; {advice}",
         reason="EPROTO",
