@@ -220,6 +220,10 @@ class Backend(ABC):
     def keys(self) -> list[str]:
         """Return all keys."""
 
+    def own_keys(self) -> list[str]:
+        """Return at least the keys that belong to no application in this backend. Those of one may be millions."""
+        return self.keys()
+
     @abstractmethod
     def measure(self, *, sizes: bool) -> Usage:
         """Count the records. Their size is needed only with `sizes`, since it may take much longer to find."""

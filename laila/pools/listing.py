@@ -132,7 +132,7 @@ def first_matches(
 
 def candidates(backend: Backend, prefix: str) -> Iterable[str]:
     """Return at least the keys of the entries whose names begin with `prefix`."""
-    return backend.keys_named(prefix) if prefix and isinstance(backend, Searchable) else backend.keys()
+    return backend.keys_named(prefix) if prefix and isinstance(backend, Searchable) else backend.own_keys()
 
 
 def entry_summaries(backend: Backend, keys: Iterable[str]) -> Iterator[tuple[str, EntrySummary]]:

@@ -72,7 +72,7 @@ from laila.servers.server_address import (
 from laila.servers.store_argument import StoreArgument
 from laila.system.memory import buffers
 from laila.system.runtime import forks
-from laila.system.runtime.activity import report_progress
+from laila.system.runtime.activity import checkpoint, report_progress
 from laila.system.runtime.clock import SYSTEM
 from laila.system.runtime.concurrency import wait_until
 from laila.system.runtime.subscriptions import ANY_KEY, FEED_TURN, Feed, Notifications
@@ -243,6 +243,9 @@ class PostgresBackend(ServerBackend, BatchRemoving, Searchable, Surveyed, Tagged
     def keys(self) -> list[str]:
         return self._keys("")
 
+    def own_keys(self) -> list[str]:
+        return self._keys(f"AND NOT {sql.IS_APPLICATION_ENTRY}")
+
     def keys_with(self, text: str) -> list[str]:
         return self._keys("AND position($2::bytea in key) > 0", text.encode())
 
@@ -302,21 +305,42 @@ class PostgresBackend(ServerBackend, BatchRemoving, Searchable, Surveyed, Tagged
                 break
             else:  # a record of an application may have the same name
                 start = max(name for name, _ in records if name != start)
-        return {_text(name) for (name,) in self._query("list", sql.APPLICATIONS, self.name, _ID_ROW)}
+        return {_text(name) for (name,) in self._long_query("list", sql.APPLICATIONS)}
 
     def _names_after(self, start: bytes) -> list[tuple[bytes, str]]:
         rows = self._confirmed_query("list", None, sql.NAMES_AFTER, start, _NAMES_PER_LOOK)
         return [(bytes(name), _text(key)) for name, key in rows]
 
     def survey(self, application: str, largest: int) -> Survey:
-        owner = _ID_ROW, application.encode()
-        rows = self._confirmed_query("count", None, sql.amounts(application), *owner, SELECTOR)
+        owner = application.encode()
+        rows = self._long_query("count", sql.amounts(application), owner, SELECTOR)
         survey = Survey({_text(space): Amount(number, size) for space, number, size in rows}, [])
         if rows and largest:
-            report_progress(SYSTEM.now())
-            for size, key in self._confirmed_query("list", None, sql.largest(application), *owner, largest):
+            for size, key in sorted(
+                self._long_query("list", sql.largest(application), owner, largest), reverse=True
+            ):
                 survey.largest.append(StoredItem(size, RecordPlace.of(_text(key)).space, _text(key)))
         return survey
+
+    def _long_query(self, doing: str, query: str, *values: Value) -> list[tuple[Any, ...]]:
+        """Return the rows of a survey's query. It may read the whole table, and is silent until it has."""
+        if not self._prepare(create=False):
+            return []
+        patience = _READ_PATIENCE * self.timeout
+
+        def keep_caller_waiting() -> bool:
+            checkpoint()
+            return False
+
+        def read(session: PostgresSession) -> list[tuple[Any, ...]]:
+            session.execute(f"BEGIN READ ONLY; SELECT {sql.limits(self.timeout)}, {sql.FREE_PLANNING}")
+            rows = session.read(
+                query, self.name, _ID_ROW, *values, timeout=patience, stop=keep_caller_waiting
+            )
+            session.execute("COMMIT")
+            return rows
+
+        return self._use(doing, read)
 
     def probe(self) -> None:
         self._prepare()

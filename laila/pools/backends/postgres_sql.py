@@ -77,14 +77,16 @@ NEXT_CHUNK = "SELECT data FROM laila_chunks WHERE pool = $1 AND id = $2 AND numb
 # -- surveys, which take keys apart as applications.py does. Here $2 is the id of a record to leave out.
 
 _IS_ROW = "(substring(key FOR 6) = 'laila-' AND substring(key FROM length(key) - 9) = '@table_row')"
-_IS_APPLICATION_ENTRY = "substring(key FROM length(key) - 17) = '@application_entry'"
+IS_APPLICATION_ENTRY = "substring(key FROM length(key) - 17) = '@application_entry'"
 _DIRECTORY = "split_part(encode(substring(key FOR 256), 'escape'), '/', 1)"
 _APPLICATION = (
-    f"CASE WHEN {_IS_APPLICATION_ENTRY} THEN {_DIRECTORY} "
+    f"CASE WHEN {IS_APPLICATION_ENTRY} THEN {_DIRECTORY} "
     f"WHEN {_IS_ROW} THEN split_part({_DIRECTORY}, '@', 2) ELSE '' END"
 )
 _SPACE = f"CASE WHEN {_IS_ROW} THEN split_part(substring({_DIRECTORY} FROM 7), '@', 1) ELSE '' END"
 _RECORDS = "FROM laila_records WHERE pool = $1 AND id <> $2"
+FREE_PLANNING = "set_config('enable_seqscan', 'on', true) || set_config('plan_cache_mode', 'auto', true)"
+"""Undoes for one transaction the settings of a session that make every statement use an index."""
 NAMES_AFTER = (
     "SELECT name, key FROM laila_records WHERE pool = $1 AND name <> '' AND name > $2 ORDER BY name LIMIT $3"
 )
@@ -96,10 +98,10 @@ APPLICATIONS = (
 def _records_of(application: str) -> str:
     """Return the source of an application's records, whose name is $3. It lets the server use the index of names."""
     if not application:
-        return f"{_RECORDS} AND NOT {_IS_APPLICATION_ENTRY} AND convert_to({_APPLICATION}, 'UTF8') = $3"
+        return f"{_RECORDS} AND NOT {IS_APPLICATION_ENTRY} AND convert_to({_APPLICATION}, 'UTF8') = $3"
     return (
         f"{_RECORDS} AND name <> '' AND ("
-        f"(name >= $3 || '/'::bytea AND name < $3 || '0'::bytea AND {_IS_APPLICATION_ENTRY}) OR "
+        f"(name >= $3 || '/'::bytea AND name < $3 || '0'::bytea AND {IS_APPLICATION_ENTRY}) OR "
         f"(name >= 'laila-' AND name < 'laila.' AND {_IS_ROW} AND convert_to({_APPLICATION}, 'UTF8') = $3))"
     )
 
