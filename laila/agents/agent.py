@@ -452,7 +452,8 @@ class DistributedAgent(AgentDirectory):
     @_interruptible
     def _prepare_run(self) -> None:
         """Store the horizon of a new worker loop, and let it watch the other workers before it takes anything over."""
-        self._leases.watching_since = self._heartbeats_since
+        if not self._storage.has_simulated_clock:
+            self._leases.watching_since = self._heartbeats_since
         if self._holdings.leases:
             self._send_heartbeat()
         self._own_claim()

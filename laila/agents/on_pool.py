@@ -82,6 +82,7 @@ class PoolStorage(AgentStorage):
             )
         )
         self.clock = AgentClock(table.clock.recent if clock is SYSTEM else clock.now, clock)
+        self.has_simulated_clock = table.clock.is_simulated
         self.beats = _HeartbeatRows(table, self.clock, _BEATS)
         self.leases = _HeartbeatRows(table, self.clock, _LEASES, opener)
         self.logs = _TaskRows(table, clock)

@@ -58,6 +58,8 @@ class AgentStorage(Protocol):
     beats: Heartbeats
     leases: Heartbeats
     logs: TaskLogs
+    has_simulated_clock: bool = False
+    """Whether a test advances the storage's time, which is then no sign of an outage."""
     is_remote: bool
     """Whether each access is a request, so that a lease is checked only with each heartbeat."""
 

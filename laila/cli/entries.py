@@ -29,6 +29,7 @@ from laila.cli.output import address_of, for_stdout, print_result, show
 from laila.cli.storages import STORE_ENV, values_on_disk
 from laila.codec import Buffer, Encoded, msgpack_head, nbytes_of
 from laila.codec.decoder import BYTEARRAY_BUFFER, BYTES_BUFFER
+from laila.connection.embedded.address import is_embedded
 from laila.errors import (
     AccessDenied,
     BadConfig,
@@ -212,9 +213,10 @@ def _store(arguments: argparse.Namespace) -> str:
             f"{STORE_ENV} names a pool, but --pool, --at and LAILA_NODE are for the memory of one node; pass --store "
             "or --node to say which you mean"
         )
-    if "://" not in store:
+    if "://" not in store and not is_embedded(store):
         raise BadConfig(
-            f"{STORE_ENV} is not the address of a pool, and a directory has no entries; pass --store or --node"
+            f"{STORE_ENV} is neither the address of a pool nor an embedded store, and another directory has no "
+            "entries; pass --store or --node"
         )
     return store
 

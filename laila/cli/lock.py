@@ -60,7 +60,10 @@ def _command_after_options(parser: argparse.ArgumentParser) -> None:
     "  1, 2      the lock service failed or refused; the usage or the configuration is wrong\n"
     "  126, 127  the command is not executable; it was not found",
     option("NAME", "the name of the lock"),
-    option("--store ADDRESS", f"the address of `laila.connect`: nodes, PostgreSQL or S3 (or {STORE_ENV})"),
+    option(
+        "--store ADDRESS",
+        f"the address of `laila.connect`: nodes, PostgreSQL, S3 or an embedded store (or {STORE_ENV})",
+    ),
     option(
         "--locks ADDRESS",
         f"another lock service: a directory, redis://, etcd:// or kubernetes:// (or {LOCKS_ENV})",
@@ -170,7 +173,7 @@ def _checked_locks(address: str, source: str) -> str:
 def _checked_store(address: str) -> str:
     if not is_store_address(address):
         raise UsageError(
-            f"set --store or {STORE_ENV} to the address of nodes, PostgreSQL or S3, such as "
+            f"set --store or {STORE_ENV} to the address of nodes, PostgreSQL, S3 or an embedded store, such as "
             f"laila://laila:7400/cluster; or name a directory or another service with --locks or {LOCKS_ENV}"
         )
     return address

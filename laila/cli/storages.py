@@ -26,8 +26,9 @@ LOCKS_ENV = "LAILA_LOCKS"
 REPLICAS = "replicas:"
 """Says that directories are replicas, as in `--store replicas:/data/a`. Several directories are always replicas."""
 STORAGE_HELP = (
-    "a shared directory, postgresql://…, s3://…, laila://HOST:PORT,…/POOL[/APPLICATION], or KIND:PLACE as in "
-    "LAILA_POOLS, such as postgres:URL_FILE; ?application=NAME may follow a server or a PLACE"
+    "a shared directory, an embedded store, postgresql://…, s3://…, laila://HOST:PORT,…/POOL[/APPLICATION], "
+    "or KIND:PLACE as in LAILA_POOLS, such as postgres:URL_FILE; ?application=NAME may follow an embedded store, a "
+    "server or a PLACE"
 )
 NODES_OPTIONS = (IDENTITY_OPTION, timeout_option(30.0, "time to wait for nodes that do not answer"))
 """What `connected_storage` needs, beside --secret-file."""
@@ -82,8 +83,14 @@ def locks_of(arguments: argparse.Namespace, storage: Storage) -> str | None:
 
 
 def names_pool(text: str) -> bool:
-    """Return whether an argument is meant as an address or as KIND:PLACE, rather than as a directory."""
-    return "://" in text or (re.match(r"\w+:", text) is not None and not Path(text).is_dir())
+    """Return whether an argument is meant as an address or as KIND:PLACE, rather than as a shared directory."""
+    from laila.connection.embedded.address import is_embedded
+
+    return (
+        "://" in text
+        or is_embedded(text)
+        or (re.match(r"\w+:", text) is not None and not Path(text).is_dir())
+    )
 
 
 @contextlib.contextmanager
@@ -102,9 +109,10 @@ def open_storage(text: str, *, create: bool = False) -> Iterator[Storage]:
 @contextlib.contextmanager
 def connected_storage(arguments: argparse.Namespace, text: str) -> Iterator[Storage]:
     """Yield what `open_storage` does, but for nodes a connection with the command's credential and key."""
-    with (
-        command_connection(arguments, text) if text.startswith("laila://") else open_storage(text) as storage
-    ):
+    from laila.connection.embedded.address import is_embedded
+
+    is_connected = text.startswith("laila://") or is_embedded(text)
+    with command_connection(arguments, text) if is_connected else open_storage(text) as storage:
         yield storage
 
 
@@ -129,8 +137,11 @@ def no_store(location: str) -> NotFound:
 
 
 def _open_pool(text: str, *, create: bool) -> Pool:
-    from laila.connection.opening import split_application
+    from laila.connection.embedded.address import is_embedded
+    from laila.connection.opening import open_pool, split_application
 
+    if is_embedded(text):
+        return open_pool(text)
     address, application = split_application(text) if "application=" in text else (text, "")
     pool = _open_whole_pool(address, create=create)
     return pool.only_application(application) if application else pool
