@@ -14,11 +14,11 @@ import os
 import socket
 import threading
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple, TypedDict, Unpack
 
 from laila.connection.calls import take_step
 from laila.connection.dispatcher import Dispatcher
@@ -57,12 +57,17 @@ from laila.trust.identity import client_identity
 from laila.trust.keyring import Keyring, Secret, cluster_keyring
 
 if TYPE_CHECKING:
+    from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+
     from laila.agents import DistributedAgent
+    from laila.artifacts import Signer, TrustSet
     from laila.connection.pool_nodes import PoolNodes
     from laila.locks import Lock
     from laila.locks.connection_locks import ConnectionLocks
     from laila.locks.table_lock import TableService
     from laila.stores.shared import SharedArtifactStore
+    from laila.system.runtime.clock import Clock
+    from laila.trust.identity import Identity
 
 STORE_ENV = "LAILA_STORE"
 _LOCK_TIMEOUT: float = deadlines.DefaultTimeout(30.0)
@@ -112,6 +117,20 @@ def connect(
         StorageError: The embedded store cannot be opened.
     """
     return Connection(address, secret=secret, identity_dir=identity_dir, timeout=timeout)
+
+
+class AgentOptions(TypedDict, total=False):
+    """The keywords of `DistributedAgent` that apply to the agent of a connection."""
+
+    identity: Identity | Ed25519PrivateKey | Signer | None
+    trust: TrustSet | None
+    secret: Secret | None
+    capabilities: Iterable[str]
+    expiry: float
+    max_attempts: int
+    timeout: float
+    node: str
+    clock: Clock
 
 
 class _Pickled(NamedTuple):
@@ -251,7 +270,7 @@ class Connection(MemoryApi, TableSource, Closable):
                 self._artifacts = SharedArtifactStore(self)
             return self._artifacts
 
-    def agent(self, agent_id: str | None = None, **options: Any) -> DistributedAgent:
+    def agent(self, agent_id: str | None = None, **options: Unpack[AgentOptions]) -> DistributedAgent:
         """Return a new agent that shares this address's tasks. It is closed with the connection at the latest.
 
         Args:

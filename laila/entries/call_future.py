@@ -6,8 +6,8 @@ holder may change. A copy for a later `wait()` would slow down every large `reme
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
-from typing import Any, NamedTuple
+from collections.abc import Callable, Generator, Iterator, Sequence
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from laila.codec import Buffer, Encoded
 from laila.errors import EntryNotFound, ProtocolError
@@ -164,6 +164,22 @@ class CallFuture(RequestFuture):
         elif not self.entries:
             self.entries = [Entry.from_record(*pair) for pair in zip(self.ids, value, strict=True)]
         return list(self.entries) if self.plural else self.entries[0]
+
+
+if TYPE_CHECKING:
+
+    class FutureOf[Data](CallFuture):
+        """What a type checker sees of a future whose `data` is its result, and has a known type."""
+
+        @property
+        def data(self) -> Data: ...
+        @property
+        def result(self) -> Data: ...
+        def wait(self, timeout: float | None = None) -> Data: ...
+        def __await__(self) -> Generator[Any, None, Data]: ...
+
+else:
+    FutureOf = CallFuture
 
 
 class CopyFuture(CallFuture):

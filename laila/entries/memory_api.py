@@ -13,10 +13,10 @@ from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import compress
-from typing import TYPE_CHECKING, Any, TypedDict, Unpack
+from typing import TYPE_CHECKING, Any, TypedDict, Unpack, overload
 
 from laila.codec import Encoded
-from laila.entries.call_future import CallFuture, CopyFuture, ListingFuture
+from laila.entries.call_future import CallFuture, CopyFuture, FutureOf, ListingFuture
 from laila.entries.pool_operations import copies
 from laila.entries.series import Series
 from laila.entries.versioned_calls import (
@@ -69,6 +69,7 @@ from laila.system.display.prompt import HtmlRepr
 
 if TYPE_CHECKING:
     from laila.pools.base import Pool
+    from laila.pools.listing import EntryListing
 
 Ids = str | Entry | Iterable[str | Entry]
 Entries = Entry | Iterable[Entry]
@@ -86,12 +87,17 @@ class TargetAliases(TypedDict, total=False):
     src_policy: MemoryApi | str | None
 
 
-class Target(TargetAliases, total=False):
+class TargetBesidePool(TargetAliases, total=False):
+    """The rest of a `Target`, for a verb whose first parameter is `pool`."""
+
+    pool_nickname: str | None
+    policy: MemoryApi | str | None
+
+
+class Target(TargetBesidePool, total=False):
     """The pool and the node that a verb works on."""
 
     pool: Pool | str | None
-    pool_nickname: str | None
-    policy: MemoryApi | str | None
 
 
 class MemoryApi(HtmlRepr, ABC):
@@ -320,6 +326,27 @@ class MemoryApi(HtmlRepr, ABC):
         future = _future(FORGET, args, entry_ids, nickname, evolution)
         return node._start(future, store, [future.ids, missing_ok])
 
+    # A string is an iterable of strings too, and the first overload that matches counts.
+    @overload
+    def exists(  # type: ignore[overload-overlap]
+        self, entry: str | Entry, /, *, evolution: int | None = None, **target: Unpack[Target]
+    ) -> FutureOf[bool]: ...
+
+    @overload
+    def exists(  # type: ignore[overload-overlap]
+        self, *, nickname: str, evolution: int | None = None, **target: Unpack[Target]
+    ) -> FutureOf[bool]: ...
+
+    @overload
+    def exists(
+        self,
+        *args: Ids,
+        entry_ids: Ids | None = None,
+        nickname: Iterable[str] | None = None,
+        evolution: int | None = None,
+        **target: Unpack[Target],
+    ) -> FutureOf[list[bool]]: ...
+
     def exists(
         self,
         *args: Ids,
@@ -337,6 +364,50 @@ class MemoryApi(HtmlRepr, ABC):
         future = _future(EXISTS, args, entry_ids, nickname, evolution)
         return node._start(future, store, future.ids)
 
+    @overload
+    def keys(
+        self,
+        pool: Pool | str | None = None,
+        *,
+        prefix: str,
+        limit: int | None = None,
+        after: str | Entry | None = None,
+        **target: Unpack[TargetBesidePool],
+    ) -> FutureOf[EntryListing]: ...
+
+    @overload
+    def keys(
+        self,
+        pool: Pool | str | None = None,
+        *,
+        prefix: str | None = None,
+        limit: int,
+        after: str | Entry | None = None,
+        **target: Unpack[TargetBesidePool],
+    ) -> FutureOf[EntryListing]: ...
+
+    @overload
+    def keys(
+        self,
+        pool: Pool | str | None = None,
+        *,
+        prefix: str | None = None,
+        limit: int | None = None,
+        after: str | Entry,
+        **target: Unpack[TargetBesidePool],
+    ) -> FutureOf[EntryListing]: ...
+
+    @overload
+    def keys(
+        self,
+        pool: Pool | str | None = None,
+        *,
+        prefix: None = None,
+        limit: None = None,
+        after: None = None,
+        **target: Unpack[TargetBesidePool],
+    ) -> FutureOf[list[str]]: ...
+
     def keys(
         self,
         pool: Pool | str | None = None,
@@ -344,7 +415,7 @@ class MemoryApi(HtmlRepr, ABC):
         prefix: str | None = None,
         limit: int | None = None,
         after: str | Entry | None = None,
-        **target: Any,
+        **target: Unpack[TargetBesidePool],
     ) -> CallFuture:
         """List the entries in a pool: only their ids, or with `prefix` also their nicknames, sizes and times.
 
