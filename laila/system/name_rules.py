@@ -1,8 +1,8 @@
-"""Rules for the names of artifacts, agents, tasks and locks. People type them, and they are file names.
+"""Rules for names. docs/reference/names.md lists all of them, in the words of their errors.
 
-A name is one path component on every supported file system: it cannot leave its directory, is not hidden, and has the
-same meaning everywhere. The one exception is that names differing only in case may refer to the same file
-(`refuse_case_clash`).
+People type the names of artifacts, agents, tasks and locks, and they are file names. Such a name is one path component
+on every supported file system: it cannot leave its directory, is not hidden, and has the same meaning everywhere. The
+one exception is that names differing only in case may refer to the same file (`refuse_case_clash`).
 """
 
 from __future__ import annotations
@@ -21,6 +21,14 @@ escape names.
 _PLAIN = re.compile(rf"[\w@+=,~][\w@+=,~.\-]{{0,{MAX_BYTES - 1}}}(?<!\.)", re.ASCII)
 """A fast path that matches most valid names."""
 _APPLICATION = re.compile(r"[a-z0-9][a-z0-9_-]{0,39}")
+SHORT_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
+"""The name of a node, and of a pool or a replica that a node or a server has."""
+FILE_NAME_RULE = (
+    f'up to {MAX_BYTES} bytes of UTF-8 in NFC form, without ASCII control characters or any of / \\ : * ? " < > |; '
+    "not beginning with '.', '-' or white space, nor ending with '.' or white space"
+)
+APPLICATION_RULE = "up to 40 lowercase letters (a-z), digits, '-' and '_', beginning with a letter or a digit"
+SHORT_NAME_RULE = "up to 63 letters (a-z, A-Z), digits, '.', '_' and '-', beginning with a letter or a digit"
 _REFUSED = re.compile(r"[/\\\0-\x1f\x7f:*?\"<>|]")
 
 
@@ -36,7 +44,7 @@ def check_name(kind: str, name: object) -> str:
         raise BadName(f"the name of {_an(kind)} must be a string, not {type(name).__name__}")
     problem = _problem(name)
     if problem:
-        raise BadName(f"{name[:80]!r} cannot name {_an(kind)}: {problem}")
+        raise BadName(f"{name[:80]!r} cannot name {_an(kind)}: {problem}; use {FILE_NAME_RULE}")
     return name
 
 
@@ -52,9 +60,7 @@ def is_application_name(text: str) -> bool:
 def check_application_name(text: str) -> str:
     """Return the name of an application if it is valid. Raises BadConfig."""
     if not is_application_name(text):
-        raise BadConfig(
-            f"{text[:80]!r} cannot name an application; use up to 40 lowercase letters, digits, '-' and '_'"
-        )
+        raise BadConfig(f"{text[:80]!r} cannot name an application; use {APPLICATION_RULE}")
     return text
 
 
@@ -85,13 +91,15 @@ def _problem(name: str) -> str:
     except UnicodeEncodeError:
         return "it contains a lone surrogate"
     if size > MAX_BYTES:
-        return f"it has {size} bytes; the limit is {MAX_BYTES}"
-    if name[0] in ".-" or name[-1] == "." or name != name.strip():
-        return "it begins with '.' or '-', or begins or ends with white space or '.'"
+        return f"it has {size} bytes"
+    if name[0] in ".-" or name[0].isspace():
+        return f"it begins with {name[0]!r}"
+    if name[-1] == "." or name[-1].isspace():
+        return f"it ends with {name[-1]!r}"
     if match := _REFUSED.search(name):
-        return f"it contains {match.group()!r}; use letters, digits, '.', '_' and '-'"
+        return f"it contains {match.group()!r}"
     if unicodedata.normalize("NFC", name) != name:
-        return "its letters are decomposed; give it in Unicode's NFC form"
+        return "its letters are decomposed"
     return ""
 
 

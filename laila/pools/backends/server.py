@@ -22,13 +22,13 @@ from laila.pools.backend import (
     encode_keys,
     is_transient,
 )
-from laila.pools.base import NAME
 from laila.pools.changes import Changes
 from laila.pools.pool_table import PoolTable
 from laila.pools.record_format import peek_many
 from laila.pools.store_binding import ID_KEY, StoreBinding
 from laila.servers.server_address import LOGIN_ADVICE, ServerAddress, split, with_options
 from laila.servers.server_clock import ServerClock
+from laila.system.name_rules import SHORT_NAME, SHORT_NAME_RULE
 
 DEFAULT_POOL = "laila"
 DEFAULT_TIMEOUT = 10.0
@@ -59,10 +59,8 @@ class ServerOptions:
             "a pool", url, ("pool", "timeout", *extra), {"pool": pool, "timeout": timeout}, login
         )
         name = options.pop("pool", DEFAULT_POOL)
-        if not isinstance(name, str) or not NAME.fullmatch(name):
-            raise BadConfig(
-                f"{name!r} is not a valid pool name; use up to 63 letters, digits, '.', '_' and '-'"
-            )
+        if not isinstance(name, str) or not SHORT_NAME.fullmatch(name):
+            raise BadConfig(f"{name!r} is not a valid pool name; use {SHORT_NAME_RULE}")
         return cls(url, name, options.pop("timeout", DEFAULT_TIMEOUT), options)
 
     def pool_at(self, address: str) -> str:
