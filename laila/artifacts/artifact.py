@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import functools
 import io
+import math
 import os
 import time
 import uuid
@@ -34,7 +35,7 @@ from laila.artifacts import contents, layout, provenance
 from laila.artifacts.contents import Metadata, PendingBlock, Title
 from laila.artifacts.embeddings import embedding_data
 from laila.artifacts.encryption import CIPHER, PRIVATE, ItemKey, check_bool, key_id_of
-from laila.artifacts.file_writer import FileIdentity, FileOutput, FileWriter, Saved
+from laila.artifacts.file_writer import FileIdentity, FileOutput, FileWriter, Saved, excerpt
 from laila.artifacts.input_buffer import READ_UP_TO, InputBuffer
 from laila.artifacts.layout import Version
 from laila.artifacts.reading import ParsedFile, read
@@ -658,6 +659,7 @@ class Artifact(SavedFile):
         fence: int = 0,
         tombstone: bool = False,
         plain_files: tuple[str, ...] = (),
+        expires: float | None = None,
     ) -> None:
         """Set the name and version number for the next save. Stores call this for you.
 
@@ -670,12 +672,15 @@ class Artifact(SavedFile):
             fence: The fencing token under which the version is published.
             tombstone: Whether the version records that the name was deleted.
             plain_files: See `Version`. Defaults to those of the artifact's current version.
+            expires: See `Version`; `math.inf` means never. Defaults to that of the artifact's current version.
 
         Raises:
             BadName: `name` is not a valid name.
             BadValue: Another argument is out of range.
         """
-        version = Version(name, sequence, parent, fence, tombstone=tombstone, plain_files=plain_files)
+        version = Version(
+            name, sequence, parent, fence, tombstone=tombstone, plain_files=plain_files, expires=expires
+        )
         with self._lock:
             self._next_version = version
 
@@ -689,6 +694,20 @@ class Artifact(SavedFile):
         for item in self._items():
             other._drafts.append(PendingBlock(item.kind, item.data, item.metadata, source=item.source))
         return other
+
+    def _earlier_version(self, sequence: int) -> Artifact | None:
+        """Return the version with this number, if it is this one or in its lineage. Raises ArtifactCorrupt."""
+        document = self._document
+        if document is None or self.sequence == sequence:
+            return None if document is None else self
+        self._require_verified()
+        for block, version in document.versions():
+            if version.sequence == sequence:
+                earlier = Artifact(self._identity)
+                earlier._document = excerpt(document, block + 1, version.root)
+                earlier._findings = self._findings  # the verification of this file has covered all of it
+                return earlier
+        return None
 
     def _detached(self) -> Artifact:
         """Return a second object in the same state, which can be saved without changing this one."""
@@ -862,7 +881,8 @@ class Artifact(SavedFile):
                 self._raise_for_damage(Verification(old).content())
             else:
                 self._require_verified()
-            if same_signer and not drafts and version is None and certificate in (None, self.certificate):
+            is_unchanged = same_signer and not drafts and version is None and not old.is_excerpt
+            if is_unchanged and certificate in (None, self.certificate):
                 return None
             if not self.is_writable:
                 raise BadValue(
@@ -892,7 +912,14 @@ class Artifact(SavedFile):
             )
         certificate = "" if signer is None or signer.certificate is None else signer.certificate.hex()
         plain_files = version.plain_files or (() if before is None else before.plain_files)
-        return replace(version, at=time.time(), certificate_hex=certificate, plain_files=plain_files)
+        expires = version.expires
+        if expires is None and before is not None:
+            expires = before.expires
+        if expires == math.inf:
+            expires = None
+        return replace(
+            version, at=time.time(), certificate_hex=certificate, plain_files=plain_files, expires=expires
+        )
 
     def _adopt_written(self, written: ParsedFile, added: int, requested: Version | None) -> None:
         """Switch to the file that was just written. Like any other file, it is verified when it is used.

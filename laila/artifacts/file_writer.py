@@ -29,8 +29,8 @@ from laila.artifacts.canonical import MAX_ALL_METADATA, MerkleTree, content_hash
 from laila.artifacts.contents import PendingBlock, check_size, metadata_of, new_id, now_us, text_data
 from laila.artifacts.input_buffer import READ_UP_TO, InputBuffer
 from laila.artifacts.layout import FILE_HEADER, FOOTER, NO_HASH, NO_SIGNATURE, Block, FileHeader, Version
-from laila.artifacts.provenance import Chain, sign_again
-from laila.artifacts.reading import MAX_PROVENANCE, SECURITY_CERTIFICATE, ParsedFile
+from laila.artifacts.provenance import Chain, finalizes, parse, sign_again
+from laila.artifacts.reading import MAX_PROVENANCE, SECURITY_CERTIFICATE, ParsedFile, certificate_of, read
 from laila.artifacts.signing import SIGNATURE_COST, Signer, check_agent_id, did_of, run_jobs
 from laila.codec import Buffer
 from laila.errors import ArtifactCorrupt, BadValue
@@ -421,6 +421,46 @@ def _is_large(block: PendingBlock) -> bool:
 
 def _length_prefixed(section: bytes) -> bytes:
     return len(section).to_bytes(4, "big") + section
+
+
+def excerpt(document: ParsedFile, count: int, root: str) -> ParsedFile:
+    """Return the earlier version with this root, which consists of the first `count` blocks of a verified file.
+
+    Its blocks and its provenance keep the signatures of that file. Nothing of the later versions is in it.
+    """
+    last = document.blocks[count - 1]
+    body_end = last.offset + last.size
+    entries = parse(document.provenance)
+    end = next((at for at, entry in enumerate(entries) if finalizes(entry, root)), None)
+    if end is None:
+        raise ArtifactCorrupt("its provenance does not end each of its versions", path=document.path)
+    chain = _length_prefixed(json.dumps(entries[: end + 1]).encode("ascii"))
+    fields = dict(document.security)
+    if certificate := certificate_of(document.security, document.newest()):
+        fields[SECURITY_CERTIFICATE] = certificate.hex()  # that in the lineage may be another signer's
+    security = _length_prefixed(json.dumps(fields).encode("ascii"))
+    header = document.header._replace(
+        modified=max(entries[end]["timestamp"], 0),
+        blocks=count,
+        provenance_at=body_end,
+        security_at=body_end + len(chain),
+        index_at=body_end + len(chain) + len(security),
+        root=bytes.fromhex(root),
+    )
+    pieces: list[Buffer] = [
+        header.pack().ljust(FILE_HEADER, b"\0"),
+        document.source.view(FILE_HEADER, body_end - FILE_HEADER),
+        chain,
+        security,
+        document.index[: count * layout.INDEX_ENTRY],
+    ]
+    digest = hashlib.sha256()
+    for piece in pieces:
+        digest.update(piece)
+    footer = layout.pack_footer(sum(map(len, pieces)) + FOOTER, digest.digest())
+    earlier = read(InputBuffer(buffers.joined([*pieces, footer])))
+    earlier.is_excerpt = True
+    return earlier
 
 
 def signed_text(agent_id: str, name: str, title: str, text: str, signer: Signer) -> bytes:

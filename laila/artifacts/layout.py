@@ -221,6 +221,7 @@ class Version:
         root: The version's Merkle root; set only when it was read from a file.
         tombstone: Whether this version is a tombstone: the name was forgotten, and there is no content.
         plain_files: The first 12 digits of the ids of files without a lineage that a store has had under this name.
+        expires: The time from which stores treat the artifact as removed, in seconds since the epoch, or None.
     """
 
     name: str
@@ -232,6 +233,7 @@ class Version:
     root: str = ""
     tombstone: bool = False
     plain_files: tuple[str, ...] = ()
+    expires: float | None = None
 
     def __post_init__(self) -> None:
         check_name("artifact", self.name)
@@ -252,8 +254,9 @@ class Version:
         """The block's data: only integers and strings, so that programs in every language compute the same hash."""
         tombstone = '"gone": 1, ' if self.tombstone else ""
         plain = f'"plain": {_quoted(" ".join(self.plain_files))}, ' if self.plain_files else ""
+        expires = "" if self.expires is None else f'"expires": {round(self.expires * 1e6)}, '
         return (
-            f'{{"at": {int(self.at * 1e6)}, "fence": {self.fence}, {tombstone}"name": {_quoted(self.name)}, '
+            f'{{"at": {int(self.at * 1e6)}, {expires}"fence": {self.fence}, {tombstone}"name": {_quoted(self.name)}, '
             f'"parent": "{self.parent}", {plain}"scheme": {SCHEME}, "sequence": {self.sequence}, '
             f'"voucher": {_quoted(self.certificate_hex)}}}'
         ).encode("ascii")
@@ -303,6 +306,11 @@ def decode_version(data: bytes, root: str = "") -> Version:
     if type(plain := value.get("plain", "")) is not str:
         raise ValueError("its field 'plain' is not a string")
     plain_files = tuple(plain.split())
+    expires = None
+    if "expires" in value:
+        if type(value["expires"]) is not int or not 0 <= value["expires"] < _INT_LIMIT:
+            raise ValueError("its field 'expires' is not a time")
+        expires = value["expires"] / 1e6
     return Version(
-        name, sequence, parent, fence, at / 1e6, certificate_hex, root, "gone" in value, plain_files
+        name, sequence, parent, fence, at / 1e6, certificate_hex, root, "gone" in value, plain_files, expires
     )

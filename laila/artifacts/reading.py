@@ -55,6 +55,8 @@ class ParsedFile:
     footer: bytes
     verified: BlockSummary = NO_BLOCKS
     """The summary of all blocks, once they have passed verification."""
+    is_excerpt: bool = False
+    """Whether it was cut out of a later version. Its header then has no signature, so it must be signed to be saved."""
     _newest: Version | None = None
 
     @property

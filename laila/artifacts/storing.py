@@ -42,6 +42,11 @@ def previews(artifact: Artifact) -> list[dict[str, Any]]:
     return artifact._stored_items(decrypt=False, describe=contents.preview)
 
 
+def earlier_version(artifact: Artifact, sequence: int) -> Artifact | None:
+    """Return the version with this number if a verified artifact is that one, or has grown from it."""
+    return artifact._earlier_version(sequence)
+
+
 def detached(artifact: Artifact) -> Artifact:
     """Return a second object in the same state. A store signs that before it knows whether the save will succeed."""
     return artifact._detached()

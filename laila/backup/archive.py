@@ -18,6 +18,8 @@ has a slash in its name, and these *rows* do. Their digest is their SHA-256 too,
     removed/NAME       the `VersionSummary` of the last version of a removed artifact
     plain/NAME[/PART]  the ids of an artifact's earlier files without a lineage, separated by white space
 
+A replaced version of an artifact is named `entry:#earlier/NAME/NUMBER`, so that 0.1.0 restores all but these.
+
 The artifacts and the rows of an application have the same names, after `applications/APPLICATION/`. A backup with
 another kind of row is not restored.
 
@@ -71,6 +73,7 @@ _ENTRY = "entry:"
 _KINDS = (_ENTRY, _SMALL_ENTRIES, TASK, REMOVAL, PLAIN_FILES)
 _RESERVED = "entry:#"
 _HASHED = "entry:#sha256="
+_EARLIER = "entry:#earlier/"
 _MAX_PLAIN_KEY = 500
 _ALIGNMENT = 64
 _PIECE = 2 << 20
@@ -127,6 +130,8 @@ class BackupSummary:
     """The id of the table whose running clients may move to a restore of this backup, or "" if none may."""
     level: int = 1
     """The compatibility level of its store, which a restore does not exceed."""
+    earlier_versions: int = 0
+    """The replaced files that the store had kept."""
 
     @property
     def names(self) -> int:
@@ -151,6 +156,13 @@ class BackupWriter:
         self._add(name.encode(), bytes.fromhex(artifact.digest), [storing.file_bytes(artifact)])
         self.add_signer(artifact.signer or "", artifact.certificate)
         self.summary.artifacts += 1
+
+    def add_earlier(self, application: str, artifact: Artifact) -> None:
+        """Append a verified file that a later version has replaced."""
+        name = backup_name(application, f"{_EARLIER}{artifact.name}/{artifact.sequence}")
+        self._add(name.encode(), bytes.fromhex(artifact.digest), [storing.file_bytes(artifact)])
+        self.add_signer(artifact.signer or "", artifact.certificate)
+        self.summary.earlier_versions += 1
 
     def add_signer(self, key: str, certificate: bytes | None) -> None:
         self._writers.add((key, (certificate or b"").hex()))
@@ -361,6 +373,15 @@ class VerifiedBackup(BackupReader):
         """Read a seekable file again, and yield the name and the file of each artifact. Raises Corrupt."""
         for name in self.artifact_digests[application]:
             yield name, self.artifact(name, application)
+
+    def earlier(
+        self, wanted: Callable[[str], bool], application: str = ""
+    ) -> Iterator[tuple[str, memoryview]]:
+        """Read the file again, and yield each replaced file of the wanted artifacts, with its name."""
+        prefix = backup_name(application, _EARLIER)
+        for row in self._versions:
+            if row.startswith(prefix) and wanted(name := row.removeprefix(prefix).partition("/")[0]):
+                yield name, self._read_again(row)
 
     def artifact(self, name: str, application: str = "") -> memoryview:
         return self._read_again(backup_name(application, name))

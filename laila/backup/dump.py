@@ -42,11 +42,14 @@ from laila.pools.ids import (
     split_application_entry,
 )
 from laila.pools.pool_table import with_tags
+from laila.stores import retention
 from laila.system.name_rules import check_name, is_application_name
+from laila.system.runtime.clock import SYSTEM
 
 MAX_PASSES = 5
 """How often a pool without snapshots is searched for entries that have changed during the backup."""
 _PAGE = 1000
+_MAX_NOTES = 20
 
 
 class Dump:
@@ -55,6 +58,7 @@ class Dump:
     Attributes:
         total: The number of names, if the site knows it.
         keep_alive: Called after each write, however slow the destination is.
+        now: Returns the time by which the site's artifacts expire.
     """
 
     def __init__(
@@ -68,6 +72,8 @@ class Dump:
         self.trust = trust
         self.total: int | None = None
         self.keep_alive: Callable[[], object] = lambda: None
+        self.now: Callable[[], float] = SYSTEM.wall
+        self._artifacts: set[str] = set()
         self._destination = write
         self._progress = progress
         self._signatures = Signatures(TrustSet())
@@ -81,7 +87,8 @@ class Dump:
             check_name("artifact", name)
             artifact = load()
             storing.require_valid(artifact, self.trust)
-        except ArtifactNotFound:  # it was removed after the listing
+            retention.require_unexpired(artifact.version, self.now)
+        except ArtifactNotFound:  # it has expired, or was removed after the listing
             return
         except UntrustedSigner as error:
             self.summary.missing[full_name] = f"its signer {error.signer} is not trusted"
@@ -91,8 +98,32 @@ class Dump:
             self.summary.missing[full_name] = "it is not a valid artifact"
         else:
             self._writer.add_artifact(full_name, artifact)
+            self._artifacts.add(full_name)
             self.note_application(application)
         self._report()
+
+    def add_earlier(
+        self, name: str, sequence: int, load: Callable[[], Artifact], application: str = ""
+    ) -> None:
+        """Add a replaced file of an artifact that has been added.
+
+        An invalid one is only noted. Nothing can repair it, so it would make every later backup incomplete.
+        """
+        full_name = backup_name(application, name)
+        if full_name not in self._artifacts:
+            return
+        try:
+            artifact = retention.require_version(load(), name, sequence)
+            storing.require_valid(artifact, self.trust)
+        except ArtifactNotFound:  # a later one has displaced it
+            return
+        except (ArtifactError, LimitExceeded) as error:
+            if len(self.summary.notes) < _MAX_NOTES:
+                self.summary.notes.append(
+                    f"the earlier version {sequence} of {full_name} is NOT included: {error}"
+                )
+        else:
+            self._writer.add_earlier(application, artifact)
 
     def add_task(
         self, task_id: str, records: Iterable[bytes], public: Record | None = None, application: str = ""

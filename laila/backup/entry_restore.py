@@ -17,8 +17,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from laila.backup.archive import VerifiedBackup, backup_name
+from laila.backup.archive import backup_name
 from laila.backup.batches import batches
+from laila.backup.selection import SelectedBackup
 from laila.backup.tally import Tally
 from laila.codec import Encoded
 from laila.errors import ConditionFailed
@@ -59,7 +60,7 @@ class _Owner(NamedTuple):
 class EntryRestore:
     """The restore of all entries, also those of applications. Call `compare`, and then `write`."""
 
-    def __init__(self, pool: Pool, backup: VerifiedBackup, tally: Tally) -> None:
+    def __init__(self, pool: Pool, backup: SelectedBackup, tally: Tally) -> None:
         self._pool = pool
         self._backup = backup
         self._tally = tally

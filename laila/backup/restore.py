@@ -6,6 +6,8 @@ One that it has is never rolled back: to overwrite it, the backup's content beco
 Nor is a variable: if the target has later versions, the backup's value is stored once more, after them. A version that
 a manifest names by its number is never changed or removed, unless the backup replaces that manifest too.
 
+An artifact's earlier versions are restored only beside the backup's own file. Otherwise the target has another history.
+
 A finished task conflicts only with another result. An unfinished one never replaces what the target knows about it.
 """
 
@@ -32,11 +34,12 @@ from laila.backup.archive import (
 )
 from laila.backup.batches import batches
 from laila.backup.entry_restore import EntryRestore
+from laila.backup.selection import EVERYTHING, SelectedBackup, Selection
 from laila.backup.site import Site
 from laila.backup.tally import OnConflict, RestoreReport, Tally
 from laila.backup.task_records import IntactRecord, TaskRecords
 from laila.errors import ArtifactError, Busy, ConditionFailed, UntrustedSigner
-from laila.stores import rows
+from laila.stores import retention, rows
 from laila.system.runtime.clock import SYSTEM
 from laila.trust.keyring import Keyring
 
@@ -45,22 +48,25 @@ _MAX_ATTEMPTS = 100
 
 def restore_backup(
     site: Site,
-    backup: VerifiedBackup,
+    verified: VerifiedBackup,
     trust: TrustSet,
     on_conflict: OnConflict = "fail",
     progress: OnProgress = no_progress,
     *,
     entries: bool = True,
+    selection: Selection = EVERYTHING,
 ) -> RestoreReport:
     """Write a backup into a site whose programs have this `trust`. After an error of its storage, repeat the call.
 
     Raises:
+        NotFound: The backup lacks a name or the application of the `selection`.
         ConditionFailed: The site has other versions of some names, and `on_conflict` is "fail"; or overwriting them
             would break a manifest. Nothing was written.
         UntrustedSigner: The site belongs to another secret; or there is none, and the backup's writers are not trusted.
         Denied: The site belongs to a cluster, and this process cannot sign for that.
     """
-    tally = Tally(backup, on_conflict, progress)
+    backup = SelectedBackup(verified, selection)
+    tally = Tally(backup.summary.names, on_conflict, progress)
     parts = [_Restore(site, backup, "", trust, tally)]
     for application in filter(None, backup.artifact_digests):
         parts.append(_Restore(site.application(application), backup, application, trust, tally))
@@ -73,7 +79,8 @@ def restore_backup(
         conflicts.update(part.conflicts())
     if on_conflict == "fail":
         _require_no_conflict(sorted(conflicts))
-    site.limit_level(backup.summary.level)
+    if selection == EVERYTHING:
+        site.limit_level(backup.summary.level)
     for part in parts:
         part.certify_writers()
     site.skip_revisions(backup.summary.revision)
@@ -105,7 +112,7 @@ class _Restore:
     """The restore of one application's artifacts and tasks into its site; with "", of those that belong to none."""
 
     def __init__(
-        self, site: Site, backup: VerifiedBackup, application: str, trust: TrustSet, tally: Tally
+        self, site: Site, backup: SelectedBackup, application: str, trust: TrustSet, tally: Tally
     ) -> None:
         self._site = site
         self._backup = backup
@@ -125,6 +132,8 @@ class _Restore:
         self._tasks: dict[str, bool] = {}
         self._unusable: set[str] = set()
         """The artifacts to overwrite that are damaged or untrusted, so that no version can follow them."""
+        self._identical: set[str] = set()
+        """The artifacts of which the target has the backup's own file."""
 
     def compare_artifacts(self) -> None:
         for name in self._digests.keys() & self._site.names():
@@ -147,6 +156,7 @@ class _Restore:
     def _matches(self, name: str, stored: Artifact) -> bool:
         """Whether the target has the backup's version, or a later one with its content, as after an overwrite."""
         if stored.digest == self._digests[name].hex():
+            self._identical.add(name)
             return True
         saved = rows.verified(name, self._backup.artifact(name, self._application), None)
         is_later = (stored.sequence or 0) > (saved.sequence or 0)
@@ -193,6 +203,7 @@ class _Restore:
             )
 
     def write_artifacts(self) -> None:
+        self._site.remove_expired(self._digests)
         for name in self._unusable:
             self._site.store.remove(name)
         # First, so that no reader finds an older version without the record. The target may have been lost and written
@@ -203,21 +214,32 @@ class _Restore:
             self._site.add_removal(name, rows.VersionSummary.parse(name, data))
         for name, data in self._backup.rows(PLAIN_FILES, self._application):
             self._site.add_plain_files(name, data.decode(errors="ignore").split())
-        for versions in batches((item, len(item[1])) for item in self._backup.artifacts(self._application)):
-            new = []
-            for name, file in versions:
-                if name in self._digests and self._tally.takes(self._artifacts.get(name), len(file)):
-                    artifact = rows.verified(name, file, None)
-                    if name in self._artifacts and name not in self._unusable:
-                        self._site.store.save(name, artifact.copy())
-                    else:
-                        new.append((name, artifact))
-            self._site.add(new)
-            self._confirm_added([name for name, _ in new])
+        files = ((name, self._backup.artifact(name, self._application)) for name in self._digests)
+        for batch in batches((item, len(item[1])) for item in files):
+            self._write_batch(batch)
+        for name, file in self._backup.earlier(self._identical.__contains__, self._application):
+            self._site.add_earlier(name, rows.verified(name, file, None))
+
+    def _write_batch(self, files: list[tuple[str, memoryview]]) -> None:
+        new = []
+        for name, file in files:
+            artifact = rows.verified(name, file, None)
+            if retention.is_expired(artifact.version, self._site.time):
+                self._tally.report.expired += 1
+            elif not self._tally.takes(self._artifacts.get(name), len(file)):
+                continue
+            elif name in self._artifacts and name not in self._unusable:
+                self._site.replace(name, artifact)
+            else:
+                new.append((name, artifact))
+        self._site.add(new)
+        self._confirm_added([name for name, _ in new])
 
     def _confirm_added(self, names: list[str]) -> None:
         for name, digest in zip(names, self._site.digests(names), strict=True):
             stored = None if digest is None else digest == self._digests[name].hex()
+            if stored:
+                self._identical.add(name)
             existed = name in self._artifacts
             self._tally.confirm(backup_name(self._application, name), existed=existed, stored=stored)
 

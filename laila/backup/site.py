@@ -63,7 +63,15 @@ class Site(ABC):
 
     @abstractmethod
     def names(self) -> list[str]:
-        """Return the names of the artifacts."""
+        """Return the names of the artifacts that have not expired."""
+
+    @abstractmethod
+    def time(self) -> float:
+        """Return the Unix time by which the artifacts expire."""
+
+    @abstractmethod
+    def remove_expired(self, names: Collection[str]) -> None:
+        """Remove those of these artifacts whose time is up."""
 
     @abstractmethod
     def read(self, name: str) -> Artifact:
@@ -93,6 +101,14 @@ class Site(ABC):
     @abstractmethod
     def add(self, artifacts: Sequence[tuple[str, Artifact]]) -> None:
         """Store the very files of these artifacts, except under names that exist."""
+
+    @abstractmethod
+    def replace(self, name: str, artifact: Artifact) -> None:
+        """Save the items of an artifact as the next version of a name, which expires when that artifact does."""
+
+    @abstractmethod
+    def add_earlier(self, name: str, artifact: Artifact) -> None:
+        """Keep the very file of an earlier version."""
 
     @abstractmethod
     def add_removal(self, name: str, last: VersionSummary) -> None:

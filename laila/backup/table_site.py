@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterable, Sequence
-from functools import partial
+from collections.abc import Collection, Iterable, Sequence
+from functools import lru_cache, partial
 from pathlib import Path
 
 from laila.agents.on_pool import CONTENT_SPACES, LIVENESS_SPACES, TASKS, PoolStorage, records_in
@@ -12,10 +12,11 @@ from laila.artifacts import Artifact, TrustSet, storing
 from laila.backup.archive import PLAIN_FILES, REMOVAL, backup_name
 from laila.backup.dump import Dump
 from laila.backup.site import Site
-from laila.coordination.application_table import ApplicationTable, keys_in, split_application
+from laila.codec import Buffer
+from laila.coordination.application_table import ApplicationTable, keys_in, split_application, table_of
 from laila.coordination.lock_queue import LOCK_SPACES
 from laila.coordination.succession import record_restore
-from laila.coordination.table import StoredRow, Table
+from laila.coordination.table import RowWrite, StoredRow, Table, space_of
 from laila.errors import BadConfig, Corrupt, LimitExceeded
 from laila.pools.base import Pool
 from laila.pools.ids import APPLICATION_ENTRY, NO_ENTRIES, split_application_entry
@@ -30,6 +31,8 @@ from laila.replication.pool import ENTRY, ReplicatedPool, record_of
 from laila.replication.protocol import ANY, SkipTo
 from laila.replication.replica_table import ROW, ReplicaTable, replica_key, table_key
 from laila.stores import rows
+from laila.stores.expiry_rows import marking
+from laila.stores.kept_rows import KeptRows
 from laila.stores.replicated.adoption import ADOPTED, adopt_files, waiting_names
 from laila.stores.rows import VersionSummary, key_of
 from laila.stores.shared.on_pool import OnPool
@@ -48,7 +51,15 @@ _NO_ENTRIES = tuple(f"{end}{mark}".encode() for end in NO_ENTRIES for mark in ("
 _APPLICATION_ENTRY = APPLICATION_ENTRY.encode()
 _NO_ROW = ENTRY
 _PLAIN = "plain"
-_NOT_EXPORTED = (*LIVENESS_SPACES, *LOCK_SPACES, rows.CERTIFICATES, rows.RESTORES, rows.REMOVALS)
+_NOT_EXPORTED = (
+    *LIVENESS_SPACES,
+    *LOCK_SPACES,
+    rows.CERTIFICATES,
+    rows.RESTORES,
+    rows.REMOVALS,
+    rows.KEPT,
+    rows.EXPIRING,
+)
 """The spaces whose rows a restore does not need. Removals are exported only if they have a signer."""
 
 
@@ -97,6 +108,9 @@ class TableSite(Site):
         self._export_together(dump, keys_in(self._table, (TASKS, rows.REMOVALS, _PLAIN)))
         for key in keys_in(self._table, [rows.ARTIFACTS]):  # they may have any size
             self._export_alone(dump, key)
+        earlier = _EarlierExport(dump, self._table)
+        for key in keys_in(self._table, [rows.EARLIER]):  # after them, so that none is replaced unseen
+            earlier.add(key)
         if self.pool is not None:
             dump.add_entries(self.pool.backend)
         elif self._entries_at:
@@ -107,6 +121,7 @@ class TableSite(Site):
             dump.summary.notes.append("it has no entries")
 
     def _describe(self, dump: Dump) -> None:
+        dump.now = self.time
         dump.trust.learn(rows.certificates(self._table))
         if self._is_whole:
             dump.summary.origin = self._table.stored_info().id
@@ -151,7 +166,15 @@ class TableSite(Site):
         return ApplicationSite(table, pool, self._trust, self._secret, self._entries_at, client=self._client)
 
     def names(self) -> list[str]:
-        return self.store.names()
+        expired = set(self.store.expired(self.store.expiring()))
+        return [name for name in self.store.names() if name not in expired]
+
+    def time(self) -> float:
+        return self._table.time()
+
+    def remove_expired(self, names: Collection[str]) -> None:
+        for name in self.store.expired([name for name in self.store.expiring() if name in names]):
+            self.store.remove_expired(name)
 
     def read(self, name: str) -> Artifact:
         return rows.verified(name, self.store.row(name).value, None)
@@ -171,9 +194,16 @@ class TableSite(Site):
 
     def add(self, artifacts: Sequence[tuple[str, Artifact]]) -> None:
         for name, artifact in artifacts:
-            self._table.put(
-                key_of(name), None, storing.file_bytes(artifact), rows.summary_of(artifact, self.keys.signer)
-            )
+            summary = rows.summary_of(artifact, self.keys.signer)
+            own = RowWrite(key_of(name), None, storing.file_bytes(artifact), summary)
+            self._table.write_all([*marking(artifact.version), own])
+
+    def replace(self, name: str, artifact: Artifact) -> None:
+        self.store.save(name, artifact.copy(), expires=artifact.version.expires if artifact.version else None)
+
+    def add_earlier(self, name: str, artifact: Artifact) -> None:
+        summary = rows.summary_of(artifact, self.keys.signer)
+        self.store.kept.add(name, artifact.sequence, storing.file_bytes(artifact), summary)
 
     def add_removal(self, name: str, last: VersionSummary) -> None:
         self._table.put(f"{rows.REMOVALS}/{name}", None, summary=last.packed())
@@ -220,7 +250,7 @@ class ReplicaSite(TableSite):
             dump.keep_alive = renew
             dump.summary.revision = summary.revision
             dump.total = sum(summary.totals.get(space, (0, 0))[0] for space in (ENTRY, FILE, ROW))
-            _export_snapshot(dump, snapshot)
+            _export_snapshot(dump, snapshot, _EarlierExport(dump, self._table))
 
     def skip_revisions(self, revision: int) -> None:
         # The backup's store may have issued any number of revisions after it.
@@ -233,6 +263,8 @@ class ReplicaSite(TableSite):
         batch = Batch()
         for name, artifact in artifacts:
             summary = rows.summary_of(artifact, self.keys.signer)
+            for marker in marking(artifact.version):
+                batch.put(replica_key(marker.key), Value([]), summary=marker.summary)
             batch.put(
                 replica_key(key_of(name)),
                 Value([storing.file_bytes(artifact)]),
@@ -242,14 +274,44 @@ class ReplicaSite(TableSite):
         self._client.commit(batch)
 
 
-def _export_snapshot(dump: Dump, snapshot: Iterable[Row]) -> None:
+class _EarlierExport:
+    """Exports the kept files of a table, but not those of an artifact that was removed since (stores/retention.py)."""
+
+    def __init__(self, dump: Dump, table: Table) -> None:
+        self._dump = dump
+        self._table = table
+        self._has_files = lru_cache(maxsize=1)(self._is_listed)  # the files of a name follow each other
+
+    def add(self, key: str, file: Buffer | None = None) -> None:
+        """Export the row with this key. Its `file` is read unless it is given."""
+        application, own_key = split_application(key)
+        name, _, number = own_key.removeprefix(f"{rows.EARLIER}/").partition("/")
+        is_valid = number.isdecimal() and (not application or is_application_name(application))
+        if not is_valid or not self._has_files(application, name):
+            return
+        if file is None:
+            load = partial(self._kept(application).load, name, int(number))
+        else:
+            load = partial(rows.verified, name, file, None)
+        self._dump.add_earlier(name, int(number), load, application)
+
+    def _is_listed(self, application: str, name: str) -> bool:
+        return bool(self._kept(application).sequences(name))
+
+    def _kept(self, application: str) -> KeptRows:
+        return KeptRows(table_of(self._table, application), self._dump.trust)
+
+
+def _export_snapshot(dump: Dump, snapshot: Iterable[Row], earlier: _EarlierExport) -> None:
     """A store may have millions of small entries, so they take the shortest way."""
     small: list[tuple[bytes, bytes]] = []
     total = 0
     for row in snapshot:
         key = row.key
         value = row.value or b""
-        if key[:1] in (FILE, ROW):
+        if key[:1] == ROW and space_of(table_key(key)) == rows.EARLIER:
+            earlier.add(table_key(key), value)  # the keys of all artifacts sort before these
+        elif key[:1] in (FILE, ROW):
             _export_row(dump, table_key(key), StoredRow("", row.summary or b"", value))
         elif key == ADOPTED or (key[:1] == ENTRY and key.endswith(_NO_ENTRIES)):
             continue

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Literal
 
-from laila.backup.archive import OnProgress, VerifiedBackup
+from laila.backup.archive import OnProgress
 from laila.errors import Busy
 
 OnConflict = Literal["fail", "keep", "overwrite"]
@@ -19,6 +19,7 @@ class RestoreReport:
         unchanged: The target had the backup's version already.
         kept: It has another version: its former one, or one that a program wrote during the restore.
         skipped: Entries, if the target cannot take them, or they were not asked for.
+        expired: Artifacts whose ttl has ended since the backup.
         unfit: The artifacts and tasks that the target cannot hold under their names, each with the reason.
     """
 
@@ -27,16 +28,17 @@ class RestoreReport:
     kept: int = 0
     overwritten: int = 0
     skipped: int = 0
+    expired: int = 0
     unfit: dict[str, str] = field(default_factory=dict)
 
 
 class Tally:
     """Builds the `RestoreReport`, and reports progress."""
 
-    def __init__(self, backup: VerifiedBackup, on_conflict: OnConflict, progress: OnProgress) -> None:
+    def __init__(self, total: int, on_conflict: OnConflict, progress: OnProgress) -> None:
         self.report = RestoreReport()
         self.on_conflict = on_conflict
-        self._total = backup.summary.names
+        self._total = total
         self._progress = progress
         self._done = 0
         self._bytes = 0

@@ -24,6 +24,7 @@ from laila.stores.keys import StoreKeys
 from laila.stores.rows import VersionSummary
 from laila.stores.shared import SharedArtifactStore
 from laila.stores.shared.certificate_file import CertificateFile, store_directories
+from laila.stores.shared.kept_files import ExpiryMarkers, KeptOnVolume
 from laila.stores.shared.publisher import some_signers
 from laila.stores.shared.store_directory import (
     FORMAT,
@@ -42,6 +43,7 @@ from laila.system.runtime.clock import SYSTEM
 from laila.trust.keyring import Keyring
 
 _TIMEOUT = 30.0
+_MIN_TTL = 1e-6
 
 APPLICATIONS = "applications"
 """The subdirectory that has a store for each restored application."""
@@ -65,6 +67,10 @@ class VolumeSite(Site, Closable):
         self._metadata = files.root / METADATA_DIR
         self._other_stores = self._stores_below()
         self._certificates = CertificateFile(files.root)
+        self._kept = KeptOnVolume(
+            files, trust.with_certificate_source(self._certificates.read, files.argument)
+        )
+        self._markers = ExpiryMarkers(files)
         self.id = self._stored_id()
         self.location = str(files.root)
         self.keys = StoreKeys(
@@ -111,6 +117,9 @@ class VolumeSite(Site, Closable):
             dump.add_task(task_id, log, self.logs.public_result(task_id), application)
         for name in self.names():
             dump.add_artifact(name, partial(self.store.load, name), application)
+        for name in self._kept.names():
+            for sequence in self._kept.sequences(name):
+                dump.add_earlier(name, sequence, partial(self._kept.load, name, sequence), application)
         for name in names_in(self._metadata / "removed", SUFFIX):
             with contextlib.suppress(ArtifactError):  # the store ignores such a record too
                 tombstone = Artifact.load(self._files.removed(name), trust=dump.trust)
@@ -122,6 +131,13 @@ class VolumeSite(Site, Closable):
 
     def names(self) -> list[str]:
         return [name for name in self.store.names() if name != SUMMARY or not self._has_agents()]
+
+    def time(self) -> float:
+        return SYSTEM.wall()
+
+    def remove_expired(self, names: Collection[str]) -> None:
+        if any(name in names and self._markers.has_expired(name) for name in self._markers.names()):
+            self.store.prune()
 
     def unfit_names(self, artifacts: Collection[str], tasks: Iterable[str]) -> UnfitNames:
         tasks = list(tasks)
@@ -156,7 +172,19 @@ class VolumeSite(Site, Closable):
 
     def add(self, artifacts: Sequence[tuple[str, Artifact]]) -> None:
         for name, artifact in artifacts:
+            if artifact.version and artifact.version.expires is not None:
+                self._markers.add(name)
             self._add_file(name, self._files.artifact(name), storing.file_bytes(artifact))
+
+    def replace(self, name: str, artifact: Artifact) -> None:
+        ttl = None
+        if artifact.version and artifact.version.expires is not None:
+            ttl = max(artifact.version.expires - self.time(), _MIN_TTL)
+        self.store.save(name, artifact.copy(), ttl=ttl)
+
+    def add_earlier(self, name: str, artifact: Artifact) -> None:
+        with self._lock(name) as hold:
+            self._kept.add(name, artifact.sequence, hold, storing.file_bytes(artifact))
 
     def add_removal(self, name: str, last: VersionSummary) -> None:
         tombstone = create_maif(agent_id_of(name))

@@ -27,6 +27,7 @@ from laila.backup.locations import (
     prune,
 )
 from laila.backup.restore import restore_backup
+from laila.backup.selection import Selection
 from laila.backup.site import Site
 from laila.backup.table_site import ENTRIES, ReplicaSite, TableSite
 from laila.backup.tally import OnConflict
@@ -51,7 +52,7 @@ from laila.cli.storages import (
     values_on_disk,
 )
 from laila.connection.node_table import NodeTable
-from laila.connection.opening import directory_of, open_table
+from laila.connection.opening import directory_of, open_table, split_application
 from laila.errors import AlreadyPublished, BadConfig, BadValue, ConditionFailed, Corrupt, LailaError, NotFound
 from laila.peering.policy import Policy
 from laila.pools.base import Pool
@@ -66,6 +67,7 @@ from laila.system.display.formatting import first_few, plain, size
 from laila.system.files.durable_files import reported
 from laila.system.files.paths import expanded
 from laila.system.files.privacy import NewPlaces, make_private
+from laila.system.name_rules import check_application_name
 from laila.trust.keyring import Keyring, command_keyring
 from laila.trust.secret import is_known, read_secret
 
@@ -380,11 +382,21 @@ def verify(arguments: argparse.Namespace) -> None:
         "the backup is damaged, the storage has other versions of its names, or it cannot hold some of them",
     ),
     "examples:\n  laila backup restore laila.backup --store postgresql://laila@db/laila\n"
+    "  laila backup restore laila.backup --only plan --overwrite --store laila://node1:7400/cluster/shop\n"
+    "  laila backup restore laila.backup --application shop --as shop-copy --store laila://node1:7400/cluster\n"
     "  laila backup restore s3://bucket/laila.backup --also-accept old-secret\n"
     "  kubectl exec -i laila-0 -- laila backup restore - <laila.backup",
     *_SOURCE_OPTIONS,
     option("--keep-existing", "leave the names of which the storage has another version as they are"),
     option("--overwrite", "save the backup's content as the next version of those names"),
+    option(
+        "--only NAME",
+        "restore only the artifact, task or entry with this name; may be repeated",
+        action="append",
+        default=[],
+    ),
+    option("--application NAME", "restore only this application of the backup"),
+    option("--as NAME", "the name that it gets, unless --store names one (default: its own)", dest="renamed"),
     *_STORAGE_OPTIONS,
     summary="write a backup into a new or existing storage",
     failures=_FAILURES,
@@ -397,16 +409,23 @@ def restore(arguments: argparse.Namespace) -> int:
     with _open_source(arguments.source, seekable=True) as (file, location):
         with ProgressBar("verifying") as bar:
             backup = VerifiedBackup(file, location, trust, bar.update)
+        selection = _selection(arguments, backup)
         with _open_target(arguments) as (site, readers), ProgressBar("restoring") as bar:
             entries = not arguments.without_entries
-            counts = asdict(restore_backup(site, backup, readers, on_conflict, bar.update, entries=entries))
+            report = restore_backup(
+                site, backup, readers, on_conflict, bar.update, entries=entries, selection=selection
+            )
+    counts = asdict(report)
     result = _described(backup.summary, location) | counts
     lines = _summary_lines("verified", result)
     skipped = counts.pop("skipped")
     unfit = counts.pop("unfit")
+    if not counts["expired"]:
+        del counts["expired"]
     lines.append("names: " + ", ".join(f"{count:,} {outcome}" for outcome, count in counts.items()))
-    if result["applications"]:
-        lines.append(_application_hint(named_stores(arguments), result["applications"][0]))
+    applications = result["applications"] if selection.application is None else [selection.target]
+    if applications and applications[0]:
+        lines.append(_application_hint(named_stores(arguments), applications[0]))
     lines += [plain(f"NOT RESTORED {name}: {reason}") for name, reason in unfit.items()]
     if skipped:
         lines.append(f"{skipped:,} entries were NOT restored")
@@ -420,6 +439,27 @@ def restore(arguments: argparse.Namespace) -> int:
         print(f"laila: the restore is incomplete: {'; '.join(problems)}", file=sys.stderr)
         return 1
     return 0
+
+
+def _selection(arguments: argparse.Namespace, backup: VerifiedBackup) -> Selection:
+    """Return what to restore. If the address names an application, that is the target, and by default the source."""
+    store = named_stores(arguments)[0]
+    addressed = ""
+    if is_node(store):
+        addressed = NodesAddress.parse(store, DEFAULT_POOL).application
+    elif names_pool(store) and "application=" in store:
+        addressed = split_application(store)[1]
+    source = arguments.application
+    if arguments.renamed is not None and (source is None or addressed):
+        raise BadConfig("--as needs --application, and an address in --store that names no application")
+    if source is None:
+        if not arguments.only:
+            return Selection()
+        source = addressed if addressed in backup.artifact_digests else ""
+    else:
+        check_application_name(source)
+    target = source if arguments.renamed is None else check_application_name(arguments.renamed)
+    return Selection(source, "" if addressed else target, frozenset(arguments.only))
 
 
 def _application_hint(stores: list[str], application: str) -> str:
@@ -492,6 +532,7 @@ def _described(summary: BackupSummary, location: str) -> dict[str, Any]:
         "revision",
         "started",
         "artifacts",
+        "earlier_versions",
         "tasks",
         "entries",
         "applications",
@@ -508,6 +549,7 @@ def _summary_lines(verb: str, summary: dict[str, Any]) -> list[str]:
         f"{verb} {plain(summary['location'])}",
         f"artifacts: {summary['artifacts']:,}, entries: {summary['entries']:,}, tasks: {summary['tasks']:,}, "
         f"size: {size(summary['bytes'])}",
+        *([f"earlier versions: {summary['earlier_versions']:,}"] if summary["earlier_versions"] else []),
         *([f"applications: {_listed(summary['applications'])}"] if summary["applications"] else []),
         f"store: {summary['store'][:8]}, revision: {summary['revision']}, backup started: {when(summary['started'])}",
         f"signer: {summary['signer']}",

@@ -10,12 +10,14 @@ import contextlib
 import math
 from abc import abstractmethod
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Mapping
-from functools import partial, wraps
+from functools import cached_property, partial, wraps
 from typing import Any, Protocol
 
 from laila.artifacts import Artifact, Version, storing
 from laila.errors import ArtifactNotFound, BadValue
 from laila.locks.callers import in_thread
+from laila.stores import retention
+from laila.stores.expiry_sweep import Expiring, ExpirySweep, remove_all_expired
 from laila.system.closable import Closable
 from laila.system.name_rules import check_name
 from laila.system.runtime import deadlines
@@ -23,17 +25,21 @@ from laila.system.runtime.activity import Abandoned, Activity
 from laila.system.runtime.clock import SYSTEM
 
 
-class Engine(Protocol):
+class Engine(Expiring, Protocol):
     """The work behind the methods of `Store` that have the same names. The store has checked the arguments."""
 
-    def save(self, name: str, artifact: Artifact, *, exclusive: bool) -> None: ...
+    @property
+    def kept(self) -> retention.KeptFiles: ...
+    def time(self) -> float: ...
+    def save(self, name: str, artifact: Artifact, *, exclusive: bool, expires: float | None) -> None: ...
     def load(self, name: str) -> Artifact: ...
     def edit(self, name: str, *, create: bool) -> contextlib.AbstractContextManager[Artifact]: ...
     def remove(self, name: str) -> None: ...
     def exists(self, name: str) -> bool: ...
-    def names(self) -> list[str]: ...
+    def names(self, prefix: str) -> list[str]: ...
     def version(self, name: str) -> Version | None: ...
-    def history(self, name: str) -> tuple[Version, ...]: ...
+    def lineage_of(self, name: str) -> tuple[Version, ...]: ...
+    def remove_leftovers(self) -> None: ...
 
 
 def for_coroutines[**P, T](
@@ -65,12 +71,14 @@ class Store(Closable):
     _engine: Engine
     _clock = SYSTEM
 
-    def save(self, name: str, artifact: Artifact, *, exclusive: bool = False) -> Version:
+    def save(
+        self, name: str, artifact: Artifact, *, exclusive: bool = False, ttl: float | None = None
+    ) -> Version:
         """Save an artifact durably as the next version of `name`, and return that version.
 
         Saving a loaded artifact is a compare-and-swap: it succeeds only if the loaded version is still the current one,
         so of two overlapping saves one raises `AlreadyPublished`. Load it again and repeat the addition, or use `edit`.
-        A new artifact replaces whatever version is current.
+        A new artifact replaces whatever version is current, which `load` can then still return by its number.
 
         Example:
             Save a new artifact, and then its next version::
@@ -85,11 +93,13 @@ class Store(Closable):
             name: The name of the artifact in the store.
             artifact: A new artifact, or one that was loaded under this name.
             exclusive: If true, fail instead of replacing an existing artifact.
+            ttl: The seconds after which the artifact is removed, with all its versions. By default a new artifact
+                never expires, and a loaded one keeps its time. `math.inf` takes that away.
 
         Raises:
             AlreadyPublished: A newer version was saved after the artifact was loaded, or `exclusive` is true and the
                 name exists. Nothing was saved.
-            BadValue: `artifact` is not an artifact, or is a version of another name.
+            BadValue: `artifact` is not an artifact, or is a version of another name; or `ttl` is not positive.
             ArtifactError: The artifact or the current version is damaged, or its signer is not trusted.
             Denied: This process lacks the cluster's secret, so other nodes could not read the new version.
             LockTimeout: Another writer kept its lock for the store's whole `timeout`.
@@ -99,20 +109,52 @@ class Store(Closable):
         """
         self._check(name)
         storing.require_artifact("save", artifact)
-        self._engine.save(name, artifact, exclusive=exclusive)
-        assert artifact.version is not None
-        return artifact.version
+        expires = None if ttl is None else retention.check_ttl(ttl) + self._engine.time()
+        return self._save(name, artifact, exclusive=exclusive, expires=expires)
 
-    def load(self, name: str) -> Artifact:
-        """Return the latest version of an artifact, fully verified.
+    def load(self, name: str, *, version: int | None = None) -> Artifact:
+        """Return the latest version of an artifact, or an earlier one, fully verified.
+
+        Example:
+            Read what a save has replaced::
+
+                for text in ("Ship on Friday", "Oops"):
+                    plan = create_maif("planner")
+                    plan.add_text(text)
+                    store.save("plan", plan)
+                assert store.load("plan", version=1).texts == ["Ship on Friday"]
+
+        Args:
+            name: The name of the artifact in the store.
+            version: The `sequence` of a version in its `history`. One that has only been added to is a part of a later
+                version, and has that one's `signer`.
 
         Raises:
-            ArtifactNotFound: The name was never saved, or was removed. This is a `FileNotFoundError`.
+            ArtifactNotFound: The name was never saved, was removed or has expired; or the store does not have this
+                version. This is a `FileNotFoundError`.
             ArtifactError: The version is damaged (ArtifactCorrupt), signed by an untrusted key (UntrustedSigner), or
                 older than one that was seen before (RolledBack).
         """
         self._check(name)
-        return self._engine.load(name)
+        if version is None:
+            return self._engine.load(name)
+        return self._load_version(name, version, partial(self._engine.load, name))
+
+    def revert(self, name: str, version: int) -> Version:
+        """Save the items of an earlier version as the next version, and return that. Raises like `load` and `save`.
+
+        The version that it replaces is kept like any other, and the time at which the artifact expires stays.
+
+        Example:
+            Undo the last save::
+
+                store.revert("plan", store.history("plan")[-2].sequence)
+        """
+        self._check(name)
+        current = self._engine.load(name)
+        earlier = self._load_version(name, version, lambda: current)
+        expires = current.version.expires if current.version else None
+        return self._save(name, earlier.copy(), exclusive=False, expires=expires)
 
     @contextlib.contextmanager
     def edit(self, name: str, *, create: bool = False) -> Iterator[Artifact]:
@@ -148,7 +190,9 @@ class Store(Closable):
         return item_id
 
     def remove(self, name: str, *, missing_ok: bool = False) -> None:
-        """Remove an artifact durably, even a damaged one. If the name is used again, its version numbers continue.
+        """Remove an artifact with all its versions, durably, even a damaged one.
+
+        If the name is used again, its version numbers continue.
 
         Args:
             name: The name of the artifact in the store.
@@ -166,15 +210,32 @@ class Store(Closable):
             if not missing_ok:
                 raise
 
+    def prune(self) -> list[str]:
+        """Free the space of expired artifacts, and return their names. Raises like `remove`.
+
+        Saves with a `ttl` do this from time to time. It also deletes the earlier versions that are left when a program
+        of 0.1.0 removes an artifact.
+        """
+        self._require_open()
+        self._engine.remove_leftovers()
+        return remove_all_expired(self._engine)
+
     def exists(self, name: str) -> bool:
         """Return whether an artifact has this name, without verifying it."""
         self._check(name)
         return self._engine.exists(name)
 
-    def names(self) -> list[str]:
-        """Return the sorted names of all artifacts, without verifying them."""
+    def names(self, prefix: str = "") -> list[str]:
+        """Return the sorted names of the artifacts that begin with `prefix`, without verifying them."""
         self._require_open()
-        return self._engine.names()
+        if not isinstance(prefix, str):
+            raise BadValue(f"a prefix must be a string, not {type(prefix).__name__}")
+        names = self._engine.names(prefix)
+        if not names:
+            return names
+        expiring = [name for name in self._engine.expiring() if name.startswith(prefix)]
+        expired = set(self._engine.expired(expiring))
+        return [name for name in names if name not in expired]
 
     def version(self, name: str) -> Version | None:
         """Return the number, root and time of the latest version. Raises like `load`.
@@ -186,15 +247,15 @@ class Store(Closable):
         return self._engine.version(name)
 
     def history(self, name: str) -> tuple[Version, ...]:
-        """Return the versions in the lineage of the latest one, oldest first. Raises like `load`."""
+        """Return the versions of an artifact that `load` can return, oldest first. Raises like `load`."""
         self._check(name)
-        return self._engine.history(name)
+        return retention.history(name, self._engine.lineage_of(name), self._engine.kept)
 
     def watch(self, name: str, *, timeout: float | None = None) -> Iterator[Artifact]:
         """Yield the current version of an artifact, and then later ones, in order. It waits while there is none.
 
         Replicas keep a history, so a `ReplicatedStore` yields every version, or raises HistoryCompacted if the watcher
-        falls too far behind. A volume and a pool keep only the latest version, so a slow watcher skips to that one.
+        falls too far behind. On a volume and in a pool, a slow watcher skips to the latest version.
 
         Example:
             Follow a plan until it has not changed for a minute::
@@ -229,10 +290,31 @@ class Store(Closable):
     save_async = for_coroutines(save, writes=True)
     load_async = for_coroutines(load)
     remove_async = for_coroutines(remove, writes=True)
+    revert_async = for_coroutines(revert, writes=True)
+    prune_async = for_coroutines(prune, writes=True)
     exists_async = for_coroutines(exists)
     names_async = for_coroutines(names)
     version_async = for_coroutines(version)
     history_async = for_coroutines(history)
+
+    def _save(self, name: str, artifact: Artifact, *, exclusive: bool, expires: float | None) -> Version:
+        self._engine.save(name, artifact, exclusive=exclusive, expires=expires)
+        version = artifact.version
+        assert version is not None
+        if version.expires is not None:
+            self._sweep.after_save(self._engine, self._clock)
+        return version
+
+    def _load_version(self, name: str, version: int, load_current: Callable[[], Artifact]) -> Artifact:
+        if type(version) is not int or version < 1:
+            raise BadValue(
+                f"a version is a number from 1 on, as the `sequence` in history(), not {version!r}"
+            )
+        return retention.load_version(name, version, load_current, self._engine.kept)
+
+    @cached_property
+    def _sweep(self) -> ExpirySweep:
+        return ExpirySweep()
 
     def _check(self, name: str) -> None:
         """Raise BadName for an invalid name, and Closed after `close`."""

@@ -103,15 +103,21 @@ class Base:
             raise _stale_error(name, artifact, self.sequence)
 
     def name_successor(
-        self, name: str, artifact: Artifact, archive: PlainFileArchive, next_fence: Callable[[int], int]
+        self,
+        name: str,
+        artifact: Artifact,
+        archive: PlainFileArchive,
+        next_fence: Callable[[int], int],
+        expires: float | None,
     ) -> None:
         """Assign the next version number, unless a save to another store has already done so.
 
-        `next_fence` returns the fencing token of the new version, given that of its parent.
+        `next_fence` returns the fencing token of the new version, given that of its parent. `expires` is as for
+        `Artifact.name_as`.
         """
         # A new number for the same content would make every other copy of this version stale.
         is_current = artifact.version is not None and artifact.root == self.root
-        if (is_current or artifact.sequence > self.sequence) and not artifact.changed:
+        if (is_current or artifact.sequence > self.sequence) and not artifact.changed and expires is None:
             return
         listed = plain_files(artifact)
         if artifact.version is None:
@@ -126,6 +132,7 @@ class Base:
             parent=parent.root,
             fence=next_fence(parent.fence),
             plain_files=listed,
+            expires=expires,
         )
 
     def _has_had(self, artifact: Artifact, archive: PlainFileArchive) -> bool:

@@ -35,6 +35,13 @@ from laila.trust.keyring import Secret
 ARTIFACTS = FILE_SPACE
 REMOVALS = "removed"
 """The space that has the summary of each removed artifact's last version."""
+KEPT = "kept"
+EARLIER = "earlier"
+"""The spaces of replaced versions: their index, and their files (kept_rows.py)."""
+EXPIRING = "expiring"
+"""The space that marks the artifacts with a ttl (expiry_rows.py)."""
+PAGE = 1000
+"""The names whose summaries are read in one request."""
 IN_MEMORY = 16 << 20
 """The size up to which a version is kept in memory. A larger one is in an anonymous file in TMPDIR."""
 CERTIFICATES = "certificates"

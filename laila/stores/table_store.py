@@ -19,6 +19,8 @@ The rows of one name are:
     artifacts/NAME     the latest version; its summary is a `VersionSummary` (rows.py)
     removed/NAME       the summary of the last version before a removal, so that the numbers continue
     plain/NAME/HH      earlier files without a lineage, by the first digits of their ids (lineage.py)
+    kept/NAME          the list of the replaced versions, which are in earlier/NAME/NUMBER (kept_rows.py)
+    expiring/NAME      marks an artifact with a ttl (expiry_rows.py)
     edits/NAME         the lock of a writer, while it is in use (locks/table_lock.py)
     saves/NAME         the lock of a save that others have overtaken
 """
@@ -31,16 +33,18 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
+from typing import NamedTuple
 from weakref import WeakKeyDictionary
 
 from laila.artifacts import Artifact, Version, storing
 from laila.codec import Buffer
 from laila.coordination.lock_queue import EDIT_LOCKS, SAVE_LOCKS, WANTED_EXCLUSIVELY
-from laila.coordination.table import ANY_VERSION, StoredRow, Table
+from laila.coordination.table import RowWrite, StoredRow, Table
 from laila.errors import (
     AlreadyPublished,
     ArtifactCorrupt,
     ArtifactNotFound,
+    Corrupt,
     LailaError,
     OutcomeUnknown,
 )
@@ -49,7 +53,9 @@ from laila.locks.lock_server import ServerSettings
 from laila.locks.table_lock import StoreTableService, TableHold
 from laila.pools.backend import is_transient, may_have_run
 from laila.replication import timeouts
-from laila.stores import lineage, rows
+from laila.stores import lineage, retention, rows
+from laila.stores.expiry_rows import ExpiryRows, marker_key, marking
+from laila.stores.kept_rows import KeptRows
 from laila.stores.keys import StoreKeys
 from laila.stores.rollback_guard import HighWaterMark
 from laila.stores.rows import VersionSummary, key_of
@@ -58,6 +64,28 @@ from laila.system.name_rules import refuse_case_clash
 
 _unanswered = WeakKeyDictionary[Artifact, str]()
 """The artifacts whose last save may or may not have taken effect, with the root of that version."""
+
+
+class _Rows(NamedTuple):
+    """The rows of one name."""
+
+    artifact: StoredRow | None
+    save_lock: StoredRow | None
+    removal: StoredRow | None
+    kept: StoredRow | None
+    marker: StoredRow | None
+
+
+class _Save(NamedTuple):
+    """One call of `save`. The caller's `artifact` was like `before` then, and had the digest `loaded` in this store."""
+
+    name: str
+    artifact: Artifact
+    before: Artifact
+    loaded: str
+    hold: TableHold | None
+    exclusive: bool
+    expires: float | None
 
 
 class TableStore:
@@ -70,6 +98,7 @@ class TableStore:
         node: This node's name in messages about locks.
         directories: The directories of replicas on this machine, which show each artifact as a file.
         guard: Refuses versions that are older than one seen before.
+        keep: The store's `keep_versions`.
     """
 
     def __init__(
@@ -81,7 +110,11 @@ class TableStore:
         *,
         directories: Sequence[Path] = (),
         guard: TableGuard | None = None,
+        keep: int | None = None,
     ) -> None:
+        self.kept = KeptRows(table, keys.trust, keep)
+        self._keep = keep
+        self._expiry = ExpiryRows(table)
         self.table = table
         self.keys = keys
         self._timeout = timeout
@@ -97,11 +130,11 @@ class TableStore:
         self._save_locks.close()
 
     def load(self, name: str) -> Artifact:
-        if self._guard is None:
-            return self.verified(name, self.row(name).value)
-        floor = self._guard.floor(name)
+        floor = None if self._guard is None else self._guard.floor(name)
         artifact = self.verified(name, self.row(name).value)
-        self._guard.accept(name, floor, artifact)
+        if self._guard is not None:
+            self._guard.accept(name, floor, artifact)
+        retention.require_unexpired(artifact.version, self.time)
         return artifact
 
     def version(self, name: str) -> Version | None:
@@ -110,31 +143,44 @@ class TableStore:
         if (summary := self.table.summary(key_of(name))) is not None:
             with contextlib.suppress(ArtifactCorrupt):
                 version = VersionSummary.parse(name, summary).attested_version(name, self.keys.trust)
-        if version is None:
+        if version is None:  # as for a version with a ttl, which a summary cannot describe
             return self.load(name).version  # which also raises the reason, if anything is wrong
         if self._guard is not None:
             self._guard.accept(name, floor, version)
         return version
 
-    def history(self, name: str) -> tuple[Version, ...]:
+    def lineage_of(self, name: str) -> tuple[Version, ...]:
         return self.load(name).history
 
     def row(self, name: str, *, values: bool = True) -> StoredRow:
         (row,) = self.table.get([key_of(name)], values=values)
         if row is None:
-            raise ArtifactNotFound(
-                f"Artifact {name} not found in {self.table.location}; names() lists the existing ones"
-            )
+            raise self._not_found(name)
         return row
+
+    def _not_found(self, name: str) -> ArtifactNotFound:
+        return ArtifactNotFound(
+            f"Artifact {name} not found in {self.table.location}; names() lists the existing ones"
+        )
 
     def verified(self, name: str, data: Buffer) -> Artifact:
         return lineage.note_origin(rows.verified(name, data, self.keys.trust), self.table.info().id, name)
 
     def exists(self, name: str) -> bool:
-        return self.table.status_bytes([key_of(name)]) != [None]
+        row, marker = self.table.status_bytes([key_of(name), marker_key(name)])
+        return row is not None and (marker is None or not self.expired([name]))
 
-    def names(self) -> list[str]:
-        return self.table.names(rows.ARTIFACTS)
+    def names(self, prefix: str = "") -> list[str]:
+        return [name for name in self.table.names(rows.ARTIFACTS) if name.startswith(prefix)]
+
+    def time(self) -> float:
+        return self.table.time()
+
+    def expiring(self) -> list[str]:
+        return self._expiry.names()
+
+    def expired(self, names: Sequence[str]) -> list[str]:
+        return self._expiry.expired(names)
 
     def holder(self, name: str) -> Holder | None:
         return self._edit_locks.lock(name).holder()
@@ -173,42 +219,27 @@ class TableStore:
                 yield edited
 
     def save(
-        self, name: str, artifact: Artifact, hold: TableHold | None = None, *, exclusive: bool = False
+        self,
+        name: str,
+        artifact: Artifact,
+        hold: TableHold | None = None,
+        *,
+        exclusive: bool = False,
+        expires: float | None = None,
     ) -> None:
         """Make an artifact the next version. Raises LockLost unless `hold` is still held."""
         lineage.require_name(name, artifact)
         if self._guard is not None:
             self._guard.require_writable()
-        before = storing.detached(artifact)
-        keys = key_of(name), f"{SAVE_LOCKS}/{name}", f"{rows.REMOVALS}/{name}"
+        if not artifact.changed and _unanswered.get(artifact) == artifact.root:
+            expires = None  # the save that this one repeats has signed it
         loaded = lineage.origin_digest(artifact, self.table.info().id, name)
-
-        def attempt(*, has_precedence: bool) -> bool:
-            """Return False if another save came first."""
-            row, save_lock, removal = self.table.get(keys, values=False)
-            if save_lock is not None and save_lock.summary == WANTED_EXCLUSIVELY and not has_precedence:
-                with self._save_locks.hold(name, self._timeout, "saving", shared=True):
-                    pass
-                row, _, removal = self.table.get(keys, values=False)
-            if hold is not None:
-                hold.confirm()  # after the read, so that any write of a successor fails this one
-            if exclusive and row is not None:
-                raise AlreadyPublished(
-                    f"the artifact {name!r} already exists in {self.table.location}; load or edit that one"
-                )
-            current = None if row is None else VersionSummary.parse(name, row.summary)
-            base = self._base(name, current, removal)
-            if current and current.root != before.root and self._took_effect(name, artifact):
-                return True
-            version = self._successor(name, storing.detached(before), current, base, loaded)
-            return version is None or self._commit(name, version, row, artifact, before)
-
-        while not attempt(has_precedence=False):
-            if (
-                before.version is None
-            ):  # an artifact without a lineage is never stale, so it could lose for ever
+        save = _Save(name, artifact, storing.detached(artifact), loaded, hold, exclusive, expires)
+        while not self._attempt(save, has_precedence=False):
+            # An artifact without a lineage is never stale, so it could lose for ever.
+            if save.before.version is None:
                 with self._save_locks.hold(name, self._timeout, "saving"):
-                    while not attempt(has_precedence=True):
+                    while not self._attempt(save, has_precedence=True):
                         pass
                 break
         _unanswered.pop(artifact, None)
@@ -216,17 +247,113 @@ class TableStore:
         if self._guard is not None:
             self._guard.accept_saved(name, artifact)
 
+    def _attempt(self, save: _Save, *, has_precedence: bool) -> bool:
+        """Return False if another save came first."""
+        name = save.name
+        # A new artifact replaces the current one, which is then kept, and so must be read.
+        values = save.before.version is None and not save.exclusive and self._keep != 0
+        found = self._rows_of(name, values=values)
+        if found.save_lock and found.save_lock.summary == WANTED_EXCLUSIVELY and not has_precedence:
+            with self._save_locks.hold(name, self._timeout, "saving", shared=True):
+                pass
+            found = self._rows_of(name, values=values)
+        while self._expiry.has_expired(name, found.artifact, found.marker):
+            self._remove_rows(name, found, save.hold)
+            found = self._rows_of(name, values=values)
+        if save.hold is not None:
+            save.hold.confirm()  # after the read, so that any write of a successor fails this one
+        if save.exclusive and found.artifact is not None:
+            raise AlreadyPublished(
+                f"the artifact {name!r} already exists in {self.table.location}; load or edit that one"
+            )
+        current = None if found.artifact is None else VersionSummary.parse(name, found.artifact.summary)
+        base = self._base(name, current, found.removal)
+        if current and current.root != save.before.root and self._took_effect(name, save.artifact):
+            return True
+        version = self._successor(save, current, base)
+        if version is None:
+            return True
+        if current is None or not retention.replaces(save.before, current.sequence, current.root):
+            return self._commit(save, version, found, self._clearing(name, found))
+        is_committed = self._commit(save, version, found, self._keeping(name, current.sequence, found))
+        if not is_committed and not self.table.has_transactions():
+            self.kept.delete_unlisted(name, current.sequence)
+        return is_committed
+
+    def _rows_of(self, name: str, *, values: bool = False) -> _Rows:
+        """Read the rows of a name. A damaged artifact is returned without its value, so that it can be replaced."""
+        spaces = rows.ARTIFACTS, SAVE_LOCKS, rows.REMOVALS, rows.KEPT, rows.EXPIRING
+        keys = [f"{space}/{name}" for space in spaces]
+        if values:
+            with contextlib.suppress(Corrupt):
+                found = _Rows(*self.table.get(keys))
+                if found.artifact is None or found.artifact.summary:
+                    return found
+        return _Rows(*self.table.get(keys, values=False))
+
+    def _keeping(self, name: str, sequence: int, found: _Rows) -> list[RowWrite]:
+        """Return the writes that keep the current version. They fail with the save if that has changed meanwhile."""
+        assert found.artifact is not None
+        replaced: StoredRow | None = found.artifact
+        if not len(found.artifact.value) and self._keep != 0:
+            replaced = self._rows_of(name, values=True).artifact
+            if replaced is None or not len(replaced.value) or replaced.summary != found.artifact.summary:
+                return []
+        assert replaced is not None
+        return self.kept.keeping(name, sequence, replaced, self._index(name, found), found.removal)
+
+    def _clearing(self, name: str, found: _Rows) -> list[RowWrite]:
+        """Return the writes that delete what a program of 0.1.0 has left when it removed the artifact."""
+        if found.artifact is not None or found.kept is None:
+            return []
+        return self.kept.clearing(name, self._index(name, found), found.removal)
+
+    def _index(self, name: str, found: _Rows) -> StoredRow | None:
+        if found.kept is None or len(found.kept.value):
+            return found.kept
+        return self.table.get([f"{rows.KEPT}/{name}"])[0]
+
     def remove(self, name: str, hold: TableHold | None = None) -> None:
-        """Remove an artifact, even a damaged one. Raises ArtifactNotFound and Denied."""
+        """Remove an artifact and its earlier versions, even a damaged one. Raises ArtifactNotFound and Denied."""
         while True:
-            row = self.row(name, values=False)
-            if signer := rows.signer_of(row):
-                self.keys.require_certificate(name, signer[1])
-            if hold is not None:
-                hold.confirm()
-            self.table.put(f"{rows.REMOVALS}/{name}", ANY_VERSION, summary=row.summary)
-            if self.table.delete(key_of(name), row.version):
+            found = self._rows_of(name)
+            if found.artifact is None:
+                self._remove_rows(name, found, hold)
+                raise self._not_found(name)
+            has_expired = self._expiry.has_expired(name, found.artifact, found.marker)
+            if self._remove_rows(name, found, hold):
+                if has_expired:
+                    raise self._not_found(name)
                 return
+
+    def remove_expired(self, name: str) -> bool:
+        found = self._rows_of(name)
+        has_expired = self._expiry.has_expired(name, found.artifact, found.marker)
+        return has_expired and self._remove_rows(name, found, None)
+
+    def remove_leftovers(self) -> None:
+        self.kept.prune()
+        self._expiry.prune()
+
+    def _remove_rows(self, name: str, found: _Rows, hold: TableHold | None) -> bool:
+        """Return False if the artifact has changed. It goes last, so that a killed removal can be repeated."""
+        row = found.artifact
+        if row is not None and (signer := rows.signer_of(row)):
+            self.keys.require_certificate(name, signer[1])
+        index = self._index(name, found)
+        if found.kept is not None and (index is None or index.version != found.kept.version):
+            return False
+        if hold is not None:
+            hold.confirm()
+        if row is not None:
+            removal = found.removal and found.removal.version
+            if self.table.put(f"{rows.REMOVALS}/{name}", removal, summary=row.summary) is None:
+                return False
+        self.kept.delete(name, index)
+        if row is None or not self.table.delete(key_of(name), row.version):
+            return False
+        self._expiry.unmark(name, found.marker)
+        return True
 
     def _base(self, name: str, current: VersionSummary | None, removal: StoredRow | None) -> lineage.Base:
         """Return what the next version follows. Raises like `StoreKeys.require_readable` and `load`."""
@@ -269,10 +396,11 @@ class TableStore:
     def _files(self, name: str) -> list[Path]:
         return [directory / f"{name}.maif" for directory in self._directories]
 
-    def _successor(
-        self, name: str, artifact: Artifact, current: VersionSummary | None, base: lineage.Base, loaded: str
-    ) -> Artifact | None:
-        """Name an artifact as the version after `base`, or return None if it has been saved already."""
+    def _successor(self, save: _Save, current: VersionSummary | None, base: lineage.Base) -> Artifact | None:
+        """Name a copy of the artifact as the version after `base`, or return None if it has been saved already."""
+        name = save.name
+        loaded = save.loaded
+        artifact = storing.detached(save.before)
         signer = self.keys.signer
         archive = PlainFileRows(self.table, name)
         is_own_version = (
@@ -283,11 +411,11 @@ class TableStore:
             files = [file for file in self._files(name) if current or not os.path.lexists(file)]
             was_stored = bool(loaded) or lineage.was_read_from(artifact, files)
             base.require_fresh(name, artifact, partial(self.load, name), archive, was_stored=was_stored)
-        if current and is_own_version and current.digest == artifact.digest:
+        if current and is_own_version and current.digest == artifact.digest and save.expires is None:
             if signer.certificate in (None, current.certificate):
                 return None
             return artifact  # the same version, to be signed under the current secret
-        base.name_successor(name, artifact, archive, lambda fence: fence)
+        base.name_successor(name, artifact, archive, lambda fence: fence, save.expires)
         return artifact
 
     def _took_effect(self, name: str, artifact: Artifact) -> bool:
@@ -296,27 +424,37 @@ class TableStore:
             return False
         return any(artifact.root in (version.root, version.parent) for version in self.load(name).history)
 
-    def _commit(
-        self, name: str, version: Artifact, row: StoredRow | None, artifact: Artifact, before: Artifact
-    ) -> bool:
-        """Replace `row` with `version`, and return False if another write came first.
+    def _commit(self, save: _Save, version: Artifact, found: _Rows, first: Sequence[RowWrite]) -> bool:
+        """Make the writes `first`, and replace the artifact with `version`. Return False if another write came first.
 
-        `version` is a copy of the caller's `artifact`, which was like `before` when the save began. The artifact gets
-        the new number and signature even if the answer is lost, so that saving it again stores it only once.
+        The caller's artifact gets the new number and signature even if the answer is lost, so that saving it again
+        stores it only once.
         """
         data = rows.signed(version, self.keys.signer)
+        expected = found.artifact and found.artifact.version
+        own = RowWrite(key_of(save.name), expected, data, rows.summary_of(version, self.keys.signer))
+        marker = marking(version.version)
+        writes = [*first, *marker, own]
+        if len(writes) > 1 and not self.table.has_transactions():
+            # Apart from its own write, because a doubt about these is none about the save.
+            if not self.table.write_all(writes[:-1]):
+                return False
+            writes = [own]
         try:
-            written = self.table.put(
-                key_of(name), row and row.version, data, rows.summary_of(version, self.keys.signer)
-            )
+            if len(writes) > 1:
+                is_written = self.table.write_all(writes)
+            else:
+                is_written = self.table.put(own.key, expected, data, own.summary) is not None
         except LailaError as error:
             if may_have_run(error):
-                storing.continue_from(artifact, version, before)
-                _unanswered[artifact] = version.root
+                storing.continue_from(save.artifact, version, save.before)
+                _unanswered[save.artifact] = version.root
             raise
-        if written is not None:
-            storing.continue_from(artifact, version, before)
-        return written is not None
+        if is_written:
+            storing.continue_from(save.artifact, version, save.before)
+            if not marker:
+                self._expiry.unmark(save.name, found.marker)
+        return is_written
 
 
 @dataclass(frozen=True, slots=True)

@@ -24,7 +24,7 @@ from laila.replication.commands import Row
 from laila.replication.opening import ForkSafeClient
 from laila.replication.replica_table import ReplicaTable, name_of, replica_key
 from laila.servers.store_argument import StoreArgument
-from laila.stores import rows
+from laila.stores import retention, rows
 from laila.stores.base import Store, for_coroutines
 from laila.stores.replicated.adoption import adopt_files
 from laila.stores.rows import VersionSummary, key_of
@@ -69,6 +69,8 @@ class ReplicatedStore(Store):
             that share it trust each other's signatures. Defaults to the content of `LAILA_SECRET_FILE`.
         policy: The policy whose links are used. Defaults to the active one.
         timeout: The seconds without progress after which a call fails. The default is 30.
+        keep_versions: How many replaced versions of each name to keep, from 0 to 1,000. The default is 10, or as many
+            as the name has already. Versions that were only added to take no space, and do not count.
 
     Raises:
         BadConfig: An argument is invalid, or the list mixes directories and nodes, or has replicas that are no members.
@@ -88,7 +90,9 @@ class ReplicatedStore(Store):
         secret: Secret | None = None,
         policy: Policy | None = None,
         timeout: float | None = None,
+        keep_versions: int | None = None,
     ) -> None:
+        keep = retention.check_keep(keep_versions)
         listed: list[Location] = []
         self._application = ""
         if not isinstance(replicas, Client):
@@ -102,7 +106,9 @@ class ReplicatedStore(Store):
         self._client = ForkSafeClient(replicas, self._keys.secret, policy, timeout)
         self._labels = {address_of(location): os.fspath(location) for location in listed}
         directories = [Path(address) for address in self._labels if not is_node(address)]
-        self._engine = TableStore(table, self._keys, self._client().timeout, directories=directories)
+        self._engine = TableStore(
+            table, self._keys, self._client().timeout, directories=directories, keep=keep
+        )
         try:
             adopt_files(self._client(), directories, self._keys)
         except BaseException:
@@ -197,5 +203,7 @@ class ReplicatedStore(Store):
                 row_version = None
             else:
                 row_version = str(change.revision)
-                yield self._engine.verified(name_of(change.row), change.row.value or b"")
-                deadline = self._clock.now() + timeout
+                artifact = self._engine.verified(name_of(change.row), change.row.value or b"")
+                if not retention.is_expired(artifact.version, self._engine.time):
+                    yield artifact
+                    deadline = self._clock.now() + timeout

@@ -95,6 +95,8 @@ class LockedFile:
         self._base.require_fresh(
             self._name, artifact, self._load_previous, publisher.archive(self._name), was_stored=False
         )
+        if self._previous is not None:
+            publisher.keep(self._name, self._previous, artifact, self._hold)
         base = replace(self._base, current=publisher.read_current(self._name))
         publisher.write_version(self._name, artifact, base, self._hold)
         # The version is published, so nothing below may fail because the lock has been lost since.

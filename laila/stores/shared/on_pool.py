@@ -19,7 +19,7 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import tempfile
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
 from laila.artifacts import Artifact, Version, storing
@@ -27,7 +27,7 @@ from laila.coordination.table import Table
 from laila.errors import ArtifactNotFound, BadValue, UntrustedSigner
 from laila.locks.callers import Deadline, Holder
 from laila.locks.table_lock import TableHold
-from laila.stores import lineage, rows
+from laila.stores import lineage, retention, rows
 from laila.stores.keys import StoreKeys
 from laila.stores.rollback_guard import RollbackGuard
 from laila.stores.rows import VersionSummary
@@ -43,7 +43,14 @@ class OnPool:
     """The `Engine` for the table of a pool. Closing it closes the table."""
 
     def __init__(
-        self, table: Table, keys: StoreKeys, home: Path, cache_bytes: int, timeout: float | None, node: str
+        self,
+        table: Table,
+        keys: StoreKeys,
+        home: Path,
+        cache_bytes: int,
+        timeout: float | None,
+        node: str,
+        keep: int | None = None,
     ) -> None:
         self.location = table.location
         self._table = table
@@ -52,18 +59,21 @@ class OnPool:
         digest = hashlib.sha256(f"{table.location} {table.info().id}".encode()).hexdigest()
         self.cache = Cache(home / f"pool-{digest[:24]}", cache_bytes)
         self.guard = RollbackGuard(
-            self.cache.directory / "seen", self.cache.prepare, self.names, table.argument
+            self.cache.directory / "seen", self.cache.prepare, lambda: self.names(""), table.argument
         )
         self._table_guard = TableGuard(table, keys, self.guard)
-        self._versions = TableStore(table, keys, Deadline(timeout).timeout, node, guard=self._table_guard)
+        self._versions = TableStore(
+            table, keys, Deadline(timeout).timeout, node, guard=self._table_guard, keep=keep
+        )
+        self.kept = self._versions.kept
         self._table_guard.apply_restore_record()
 
     def location_of(self, name: str) -> str:
         return f"{self.location}#{name}"
 
-    def save(self, name: str, artifact: Artifact, *, exclusive: bool) -> None:
+    def save(self, name: str, artifact: Artifact, *, exclusive: bool, expires: float | None) -> None:
         with self._versions.lock(name, "publishing") as hold:
-            self._versions.save(name, artifact, hold, exclusive=exclusive)
+            self._versions.save(name, artifact, hold, exclusive=exclusive, expires=expires)
 
     def load(self, name: str) -> Artifact:
         return self._versions.load(name)
@@ -73,6 +83,7 @@ class OnPool:
         artifact = self.cache.find(self.digest(name), self._keys.trust)
         if artifact is not None and artifact.name in (name, None):
             self._table_guard.accept(name, floor, artifact)
+            retention.require_unexpired(artifact.version, self.time)
             return lineage.note_origin(artifact, self._table.info().id, name)
         artifact = self.load(name)
         with _local_file(name, artifact) as path:
@@ -95,13 +106,28 @@ class OnPool:
     def exists(self, name: str) -> bool:
         return self._versions.exists(name)
 
-    def names(self) -> list[str]:
-        return self._versions.names()
+    def names(self, prefix: str) -> list[str]:
+        return self._versions.names(prefix)
+
+    def time(self) -> float:
+        return self._versions.time()
+
+    def expiring(self) -> list[str]:
+        return self._versions.expiring()
+
+    def expired(self, names: Sequence[str]) -> list[str]:
+        return self._versions.expired(names)
+
+    def remove_expired(self, name: str) -> bool:
+        return self._versions.remove_expired(name)
+
+    def remove_leftovers(self) -> None:
+        self._versions.remove_leftovers()
 
     def version(self, name: str) -> Version | None:
         return self._versions.version(name)
 
-    def history(self, name: str) -> tuple[Version, ...]:
+    def lineage_of(self, name: str) -> tuple[Version, ...]:
         return self.load_cached(name).history
 
     def holder(self, name: str) -> Holder | None:
@@ -164,7 +190,8 @@ class OnPool:
 
     def _remove(self, name: str, hold: TableHold) -> None:
         """Remove an artifact. As on a volume, a damaged one may go, but not an intact one of another cluster."""
-        if signer := rows.signer_of(self._versions.row(name, values=False)):
+        (row,) = self._table.get([rows.key_of(name)], values=False)
+        if row is not None and (signer := rows.signer_of(row)):
             public_key, certificate = signer
             try:
                 self._keys.require_readable(name, public_key.hex(), certificate)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -14,6 +14,7 @@ from laila.stores import lineage
 from laila.stores.keys import StoreKeys
 from laila.stores.rollback_guard import RollbackGuard
 from laila.stores.shared.cache import Cache
+from laila.stores.shared.kept_files import ExpiryMarkers, KeptOnVolume
 from laila.stores.shared.locked_file import LockedFile, refusing_saves
 from laila.stores.shared.publisher import Publisher
 from laila.stores.shared.store_directory import SUFFIX, StoreDirectory, names_in
@@ -22,6 +23,7 @@ from laila.stores.shared.version_reader import VersionReader
 from laila.system.files.durable_files import reported
 from laila.system.files.revalidation import SMB, await_current
 from laila.system.files.volume_verdict import VolumeGuard
+from laila.system.runtime.clock import SYSTEM
 
 if TYPE_CHECKING:
     from laila.locks import Holder, LockService
@@ -39,6 +41,7 @@ class OnVolume:
         timeout: float | None,
         node: str,
         locks: LockService | str | None,
+        keep: int | None,
     ) -> None:
         self.location = str(directory.root)
         self._directory = directory
@@ -54,7 +57,9 @@ class OnVolume:
         self._locks = StoreLocks(directory, volume, locks, timeout=timeout, node=node)
         self._reader = VersionReader(directory, self._locks, self.cache, self.guard, keys.trust)
         self._reader.apply_restore_record()
-        self._publisher = Publisher(directory, self._locks, self._reader, self.guard, keys)
+        self.kept = KeptOnVolume(directory, keys.trust, keep)
+        self._markers = ExpiryMarkers(directory)
+        self._publisher = Publisher(directory, self._locks, self._reader, self.guard, keys, self.kept)
         self.load_cached = self._reader.load_cached
         self.restored = self._publisher.write_restore_record
         self.close = self._locks.close
@@ -75,17 +80,33 @@ class OnVolume:
         self._publisher.remove(name)
 
     def exists(self, name: str) -> bool:
-        return self._reader.exists(name)
+        return self._reader.exists(name) and not self._markers.has_expired(name)
+
+    def time(self) -> float:
+        return SYSTEM.wall()
+
+    def expiring(self) -> list[str]:
+        return self._markers.names()
+
+    def expired(self, names: Sequence[str]) -> list[str]:
+        return list(filter(self._markers.has_expired, names))
+
+    def remove_expired(self, name: str) -> bool:
+        return self._publisher.remove_expired(name)
+
+    def remove_leftovers(self) -> None:
+        self._directory.require()
+        self._publisher.remove_leftovers()
 
     def version(self, name: str) -> Version | None:
         return self._reader.head(name).version
 
-    def history(self, name: str) -> tuple[Version, ...]:
+    def lineage_of(self, name: str) -> tuple[Version, ...]:
         return self.load_cached(name).history
 
-    def names(self) -> list[str]:
+    def names(self, prefix: str) -> list[str]:
         self._directory.require()
-        return names_in(self._directory.root, SUFFIX)
+        return [name for name in names_in(self._directory.root, SUFFIX) if name.startswith(prefix)]
 
     def holder(self, name: str) -> Holder | None:
         return self._locks.lock(name).holder()
@@ -110,12 +131,12 @@ class OnVolume:
             with LockedFile(self._publisher, name, path, base, hold, self._keys.trust).publishing():
                 yield path
 
-    def save(self, name: str, artifact: Artifact, *, exclusive: bool) -> None:
+    def save(self, name: str, artifact: Artifact, *, exclusive: bool, expires: float | None) -> None:
         self._publisher.prepare()
         with self._publisher.exclusive(name, "publishing") as (hold, base):
             if exclusive and base.exists:
                 raise AlreadyPublished(f"the artifact {name!r} already exists in {self.location}")
-            self._publisher.publish(name, artifact, base, hold)
+            self._publisher.publish(name, artifact, base, hold, expires)
 
     @contextlib.contextmanager
     def edit(self, name: str, *, create: bool) -> Iterator[Artifact]:

@@ -5,6 +5,7 @@ Protocol, under the exclusive lock and its fencing token:
 1. revoke all earlier holders (staging.py), and read the current head: the base. A trusted key must have signed it, and
    it must not be older than a version seen.
 2. the new version is base.sequence + 1, its parent is the base's Merkle root, and it carries the token.
+   If it does not contain the base, keep that one's file first (kept_files.py).
 3. write it to a temporary file in the same directory, fsync (a crash up to here leaves the old version).
 4. check that the volume is mounted, the hold is valid, and no program without the lock has replaced the base.
 5. rename it through the staging directory, fsync of the directory.
@@ -18,10 +19,11 @@ version, so that the numbers continue when the name is used again.
 from __future__ import annotations
 
 import contextlib
+import math
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 
-from laila.artifacts import Artifact, Head, create_maif, read_head
+from laila.artifacts import Artifact, Head, create_maif, read_head, storing
 from laila.artifacts.signing import agent_id_of
 from laila.errors import (
     ArtifactError,
@@ -31,9 +33,10 @@ from laila.errors import (
     LockUnavailable,
     StorageError,
 )
-from laila.stores import lineage
+from laila.stores import lineage, retention
 from laila.stores.keys import SAMPLE, StoreKeys
 from laila.stores.rollback_guard import HighWaterMark, RollbackGuard
+from laila.stores.shared.kept_files import ExpiryMarkers, KeptOnVolume
 from laila.stores.shared.store_directory import (
     FORMAT,
     SUFFIX,
@@ -54,6 +57,7 @@ from laila.system.files.durable_files import (
     sync_directory,
 )
 from laila.system.files.reserve import is_full
+from laila.system.runtime.clock import SYSTEM
 
 _PORTION = 64 << 10
 """Bytes that are set aside for a removal on a full volume: for its lock, its directories and its tombstone."""
@@ -92,7 +96,10 @@ class Publisher:
         reader: VersionReader,
         guard: RollbackGuard,
         keys: StoreKeys,
+        kept: KeptOnVolume,
     ) -> None:
+        self._kept = kept
+        self._markers = ExpiryMarkers(directory)
         self._directory = directory
         self._locks = locks
         self._reader = reader
@@ -122,9 +129,19 @@ class Publisher:
     ) -> Iterator[tuple[WriterHold, BaseVersion]]:
         """Hold the exclusive lock, and yield the hold and the base of the next version.
 
-        Raises ArtifactError if the current file is damaged or untrusted, unless `accept_invalid` is true. Also raises
-        StorageError, the lock's errors, and those of `StoreKeys.require_readable`.
+        An expired artifact is removed first. Raises ArtifactError if the current file is damaged or untrusted, unless
+        `accept_invalid` is true. Also raises StorageError, the lock's errors, and those of `require_readable`.
         """
+        with self._locked(name, purpose, accept_invalid=accept_invalid) as (hold, base):
+            if _has_expired(base):
+                self.write_tombstone(name, base, hold)
+                base = replace(self._base_without_file(name, None), next_fence=base.next_fence)
+            yield hold, base
+
+    @contextlib.contextmanager
+    def _locked(
+        self, name: str, purpose: str, *, accept_invalid: bool = False
+    ) -> Iterator[tuple[WriterHold, BaseVersion]]:
         bases: list[BaseVersion] = []
 
         def current_fence() -> int:
@@ -176,7 +193,9 @@ class Publisher:
             )
         return artifact
 
-    def publish(self, name: str, artifact: Artifact, base: BaseVersion, hold: WriterHold) -> None:
+    def publish(
+        self, name: str, artifact: Artifact, base: BaseVersion, hold: WriterHold, expires: float | None = None
+    ) -> None:
         """Make `artifact` the version after `base`, durably.
 
         Raises LockLost when another holder published in between, AlreadyPublished when the artifact was loaded before
@@ -191,17 +210,33 @@ class Publisher:
         base.require_fresh(
             name, artifact, lambda: self.load_base(name, base), self.archive(name), was_stored=was_stored
         )
-        self.write_version(name, artifact, base, hold)
+        if base.exists and retention.replaces(artifact, base.sequence, base.root):
+            self._kept.keep(name, base.sequence, hold)
+        self.write_version(name, artifact, base, hold, expires)
 
-    def write_version(self, name: str, artifact: Artifact, base: BaseVersion, hold: WriterHold) -> None:
+    def keep(self, name: str, previous: Artifact, successor: Artifact, hold: WriterHold) -> None:
+        """Keep a version whose file may have been overwritten, unless its successor contains it."""
+        if retention.replaces(successor, previous.sequence, previous.root):
+            self._kept.keep(name, previous.sequence, hold, storing.file_bytes(previous))
+
+    def write_version(
+        self, name: str, artifact: Artifact, base: BaseVersion, hold: WriterHold, expires: float | None = None
+    ) -> None:
         """Publish an artifact that is not stale. Saves to other files may have taken its lineage beyond `base`."""
 
         def next_fence(fence: int) -> int:
             is_foreign = fence > base.fence and fence >= base.next_fence  # another lock service has issued it
             return self._locks.raise_offset(fence, hold.token) if is_foreign else base.next_fence
 
-        base.name_successor(name, artifact, self.archive(name), next_fence)
+        base.name_successor(name, artifact, self.archive(name), next_fence, expires)
+        if expires is None and artifact.version is not None:
+            expires = artifact.version.expires
+        has_ttl = expires not in (None, math.inf)
+        if has_ttl:
+            self._markers.add(name)
         self._save(name, artifact, base, hold)
+        if not has_ttl:
+            self._markers.remove(name, hold)
 
     def archive(self, name: str) -> PlainFileList:
         return PlainFileList(self._directory, name)
@@ -224,11 +259,31 @@ class Publisher:
     def _remove(self, name: str) -> None:
         with self.exclusive(name, "removing", accept_invalid=True) as (hold, base):
             if base.current is None:
+                self._kept.delete_all(name, hold)  # its file may have been deleted by other means
                 raise ArtifactNotFound(f"there is no artifact {name!r} in {self._directory.root} to remove")
             self.write_tombstone(name, base, hold)
 
+    def remove_expired(self, name: str) -> bool:
+        """Remove an artifact if its time is up, and return whether it was. Raises like `exclusive`."""
+        with self._locked(name, "removing") as (hold, base):
+            if _has_expired(base):
+                self.write_tombstone(name, base, hold)
+                return True
+            return False
+
+    def remove_leftovers(self) -> None:
+        """Delete the kept files and the markers of artifacts that programs of 0.1.0 have removed."""
+        names = {name for name in self._kept.names() if self._kept.removed_files(name)}
+        names.update(name for name in self._markers.names() if not self._reader.exists(name))
+        for name in sorted(names):
+            with self._locked(name, "removing", accept_invalid=True) as (hold, base):
+                self._kept.delete_removed(name, hold)
+                if base.current is None:
+                    self._markers.remove(name, hold)
+
     def write_tombstone(self, name: str, base: BaseVersion, hold: WriterHold) -> None:
         """Remove the artifact, leaving a signed version that records the removal."""
+        self._kept.delete_all(name, hold)  # first, so that a removal which is killed can be repeated
         tombstone = create_maif(agent_id_of(name))
         tombstone.add_text(f"{name} was removed", title="Removed")
         tombstone.name_as(
@@ -242,6 +297,7 @@ class Publisher:
             self._directory.make_tombstone_directory()
             self._directory.revalidate(self._directory.removed(name))
             self._save(name, tombstone, base, hold, tombstone=True)
+        self._markers.remove(name, hold)
 
     def write_restore_record(self) -> None:
         """Write the signed record that a backup was restored, and apply it.
@@ -353,6 +409,13 @@ def some_signers(directory: StoreDirectory) -> Iterator[tuple[bytes, bytes | Non
         head = head_of(directory, directory.artifact(name))
         if head is not None and head.signer and _is_intact(head):
             yield bytes.fromhex(head.signer), head.certificate
+
+
+def _has_expired(base: BaseVersion) -> bool:
+    head = base.current
+    return (
+        isinstance(head, Head) and head.root == base.root and retention.is_expired(head.version, SYSTEM.wall)
+    )
 
 
 def _is_intact(head: Head) -> bool:

@@ -18,6 +18,7 @@ from laila.artifacts.signing import agent_id_of
 from laila.connection.opening import Storage, TableSource, directory_of, identity_for, open_table, secret_for
 from laila.errors import ArtifactNotFound, BadValue, Closed
 from laila.net.limits import GIB
+from laila.stores import retention
 from laila.stores.base import Store
 from laila.stores.keys import StoreKeys
 from laila.stores.shared.certificate_file import CertificateFile
@@ -70,6 +71,8 @@ class SharedArtifactStore(Store):
         timeout: Seconds to wait for a lock, or None for no limit.
         node: This node's name in messages about locks.
         cache_bytes: The maximum total size of the cached copies, in bytes. There are at most 10,000 of them.
+        keep_versions: How many replaced versions of each name to keep, from 0 to 1,000. The default is 10, or as many
+            as the name has already. Versions that were only added to take no space, and do not count.
 
     Raises:
         UnsafeVolume: Nodes are known to read stale files on the volume, or its locks are known not to work and `locks`
@@ -90,7 +93,9 @@ class SharedArtifactStore(Store):
         timeout: float | None = 30.0,
         node: str = "",
         cache_bytes: int = CACHE_BYTES,
+        keep_versions: int | None = None,
     ) -> None:
+        keep = retention.check_keep(keep_versions)
         if not isinstance(cache_bytes, int) or cache_bytes < 0:
             raise BadValue(f"cache_bytes must be a non-negative integer, not {cache_bytes!r}")
         home = local_path(local_cache, "local_cache").absolute() if local_cache is not None else cache_home()
@@ -107,7 +112,7 @@ class SharedArtifactStore(Store):
                 partial(some_signers, directory),
                 directory.argument,
             )
-            self._opened = OnVolume(directory, keys, home, cache_bytes, timeout, node, locks)
+            self._opened = OnVolume(directory, keys, home, cache_bytes, timeout, node, locks, keep)
             return
 
         def open_pool() -> OnPool:
@@ -118,7 +123,7 @@ class SharedArtifactStore(Store):
                 keyring = secret_for(shared_path, secret)
                 table = undo.enter_context(open_table(shared_path, keyring))
                 keys = rows.store_keys(table, identity or identity_for(shared_path), trust, keyring)
-                engine = on_pool.OnPool(table, keys, home, cache_bytes, timeout, node)
+                engine = on_pool.OnPool(table, keys, home, cache_bytes, timeout, node, keep)
                 undo.pop_all()
             return engine
 
@@ -188,7 +193,15 @@ class SharedArtifactStore(Store):
         with self._engine.reading(name) if mode == "r" else self._engine.writing(name) as path:
             yield str(path)
 
-    def create(self, name: str, content: str, *, title: str | None = None, exclusive: bool = False) -> str:
+    def create(
+        self,
+        name: str,
+        content: str,
+        *,
+        title: str | None = None,
+        exclusive: bool = False,
+        ttl: float | None = None,
+    ) -> str:
         """Publish an artifact that contains one text item, and return its path, or in a pool `ADDRESS#NAME`.
 
         Args:
@@ -196,6 +209,7 @@ class SharedArtifactStore(Store):
             content: The text.
             title: The title of the text.
             exclusive: If True, fail instead of replacing an existing artifact.
+            ttl: The seconds after which the artifact is removed, with all its versions.
 
         Raises:
             AlreadyPublished: `exclusive` is true and the name exists.
@@ -209,7 +223,7 @@ class SharedArtifactStore(Store):
         self._check(name)
         artifact = create_maif(agent_id_of(name))
         artifact.add_text(content, title=title)
-        self.save(name, artifact, exclusive=exclusive)
+        self.save(name, artifact, exclusive=exclusive, ttl=ttl)
         return self._engine.location_of(name)
 
     def load_cached(self, name: str) -> Artifact:

@@ -10,6 +10,7 @@
 <shared>/.laila/removed/<name>.maif     a signed version that records that the artifact was removed
 <shared>/.laila/latest/<name>.version   the number and the root of the latest version
 <shared>/.laila/plain/<name>.ids        the ids of earlier files without a lineage (lineage.py)
+<shared>/.laila/earlier/, expiring/     replaced versions, and the names that have a ttl (kept_files.py)
 
 A fingerprint shows whether a file may have changed, without reading it. Changing a file updates its ctime, which no
 program can set. But that clock moves in steps, so a second change within one step does not show (Git calls this

@@ -30,6 +30,7 @@ from laila.errors import (
     LockUnavailable,
     RolledBack,
 )
+from laila.stores import retention
 from laila.stores.lineage import note_origin
 from laila.stores.rollback_guard import (
     RESTORED,
@@ -43,6 +44,7 @@ from laila.system.files.durable_files import reported_unless_missing, storage_er
 from laila.system.files.revalidation import SMB
 from laila.system.memory import buffers
 from laila.system.name_rules import refuse_case_clash
+from laila.system.runtime.clock import SYSTEM
 
 
 class VersionReader:
@@ -165,7 +167,12 @@ class VersionReader:
 
     # -- more than one attempt ---------------------------------------------------------------------------
 
-    def _read[T](self, name: str, attempt: Callable[[str], T]) -> T:
+    def _read[F: (Artifact, Head)](self, name: str, attempt: Callable[[str], F]) -> F:
+        file = self._read_valid(name, attempt)
+        retention.require_unexpired(file.version, SYSTEM.wall)
+        return file
+
+    def _read_valid[T](self, name: str, attempt: Callable[[str], T]) -> T:
         """Call `attempt`. After an ArtifactError, call it once more under the shared lock."""
         try:
             return self._retry(name, lambda: attempt(name))

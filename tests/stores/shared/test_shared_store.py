@@ -129,7 +129,7 @@ def test_adding_keeps_the_history_and_creating_begins_a_new_content(store: Share
     assert [version.sequence for version in store.history("doc")] == [1, 2]
     store.create("doc", "three", title="Again")
     assert texts(store, "doc") == ["three"]
-    assert [version.sequence for version in store.history("doc")] == [3]
+    assert [version.sequence for version in store.load("doc").history] == [3]
 
 
 def test_exclusive_creation_refuses_what_is_there(

@@ -101,7 +101,7 @@ def test_a_disk_that_fails_says_whether_the_new_version_is_there(
     with monkeypatch.context() as broken:
         broken.setattr(os, "fsync", failing)
         with pytest.raises(StorageError) as caught:
-            store.create("doc", "second")
+            store.add("doc", "second")
     assert store.load("doc").sequence == 1 + renamed
     assert ("is already in place" in str(caught.value)) == renamed
 
