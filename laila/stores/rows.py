@@ -17,8 +17,8 @@ import msgspec
 
 from laila.artifacts import Artifact, Signer, TrustSet, Version, storing
 from laila.artifacts.input_buffer import InputBuffer
-from laila.artifacts.signing import certify, verify_signature
-from laila.artifacts.trust import KEY_SIZE, CertifiedKey, unpack_certificates
+from laila.artifacts.signing import verify_signature
+from laila.artifacts.trust import KEY_SIZE, CertifiedKey, renewed_certificates, unpack_certificates
 from laila.codec import Buffer
 from laila.coordination.table import ANY_VERSION, FILE_SPACE, StoredRow, Table
 from laila.errors import ArtifactCorrupt, RolledBack
@@ -215,6 +215,7 @@ def store_keys(
         partial(certificates, table),
         lambda: filter(None, signers(table, SAMPLE)),
         table.argument,
+        table.application,
     )
 
 
@@ -228,8 +229,8 @@ def certificates(table: Table) -> list[CertifiedKey]:
 
 
 def add_certificates(table: Table, keys: Iterable[bytes], secrets: Sequence[str]) -> None:
-    """Certify these keys under each secret."""
-    wanted = {(key, certify(secret, key)) for key in keys for secret in secrets}
+    """Certify these keys under each secret: for a whole table, or only for the application whose part this is."""
+    wanted = renewed_certificates(keys, secrets, table.application)
     for key, certificate in wanted.difference(certificates(table)):
         table.put(f"{CERTIFICATES}/{(key + certificate).hex()}", ANY_VERSION)
 
