@@ -37,6 +37,19 @@ def file_bytes(artifact: Artifact) -> memoryview:
     return artifact._file_bytes()
 
 
+def signed_bytes(artifact: Artifact) -> memoryview:
+    """Return the `file_bytes`. An earlier version that was cut out of a later one is signed by this process."""
+    if artifact._document is not None and artifact._document.is_excerpt:
+        return memoryview(artifact._detached().to_bytes())
+    return artifact._file_bytes()
+
+
+def item_bytes(artifact: Artifact) -> list[memoryview]:
+    """Return the stored bytes of each item, decrypted. Raises like `Artifact.get_content_list`."""
+    items = artifact._stored_items(describe=lambda index, block: {"data": block.data})
+    return [memoryview(item["data"]) for item in items]
+
+
 def previews(artifact: Artifact) -> list[dict[str, Any]]:
     """Return the `contents.preview` of each item. Nothing is decrypted."""
     return artifact._stored_items(decrypt=False, describe=contents.preview)

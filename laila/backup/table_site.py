@@ -26,10 +26,10 @@ from laila.replication.addresses import is_node, joined_address
 from laila.replication.admin import revision_floor
 from laila.replication.batch import Batch, Value
 from laila.replication.client import Client
-from laila.replication.commands import FILE, Row
-from laila.replication.pool import ENTRY, ReplicatedPool, record_of
+from laila.replication.commands import ENTRY, FILE, ROW, Row
+from laila.replication.pool import ReplicatedPool, record_of
 from laila.replication.protocol import ANY, SkipTo
-from laila.replication.replica_table import ROW, ReplicaTable, replica_key, table_key
+from laila.replication.replica_table import ReplicaTable, replica_key, table_key
 from laila.stores import rows
 from laila.stores.expiry_rows import marking
 from laila.stores.kept_rows import KeptRows
@@ -91,7 +91,7 @@ class TableSite(Site):
         self.keys = rows.store_keys(table, None, None, secret)
         self.logs = PoolStorage(table, trust, SYSTEM, None).logs
         self.pool = pool
-        self._table = table
+        self.table = table
         self._trust = trust
         self._secret = secret
         self.store: TableStore = TableStore(table, rows.store_keys(table, None, trust, secret), _TIMEOUT)
@@ -99,17 +99,17 @@ class TableSite(Site):
     def exists(self) -> bool:
         return (
             bool(self._entries_at)
-            or self._table.is_in_use(CONTENT_SPACES)
+            or self.table.is_in_use(CONTENT_SPACES)
             or (self.pool is not None and self.pool.count() > 0)
         )
 
     def export(self, dump: Dump) -> None:
         self._describe(dump)
-        self._export_together(dump, keys_in(self._table, (TASKS, rows.REMOVALS, _PLAIN)))
-        for key in keys_in(self._table, [rows.ARTIFACTS]):  # they may have any size
+        self._export_together(dump, keys_in(self.table, (TASKS, rows.REMOVALS, _PLAIN)))
+        for key in keys_in(self.table, [rows.ARTIFACTS]):  # they may have any size
             self._export_alone(dump, key)
-        earlier = _EarlierExport(dump, self._table)
-        for key in keys_in(self._table, [rows.EARLIER]):  # after them, so that none is replaced unseen
+        earlier = _EarlierExport(dump, self.table)
+        for key in keys_in(self.table, [rows.EARLIER]):  # after them, so that none is replaced unseen
             earlier.add(key)
         if self.pool is not None:
             dump.add_entries(self.pool.backend)
@@ -122,14 +122,14 @@ class TableSite(Site):
 
     def _describe(self, dump: Dump) -> None:
         dump.now = self.time
-        dump.trust.learn(rows.certificates(self._table))
+        dump.trust.learn(rows.certificates(self.table))
         if self._is_whole:
-            dump.summary.origin = self._table.stored_info().id
+            dump.summary.origin = self.table.stored_info().id
         if self._client is not None:
             dump.summary.level = deferred_level.level_of(self._client)
 
     def without_entries(self) -> Site:
-        site = TableSite(self._table, None, self._trust, self._secret, client=self._client)
+        site = TableSite(self.table, None, self._trust, self._secret, client=self._client)
         site._is_whole = False
         return site
 
@@ -138,12 +138,12 @@ class TableSite(Site):
             deferred_level.limit(self._client, level)
 
     def take_over_from(self, origin: str) -> None:
-        record_restore(self._table, origin)
+        record_restore(self.table, origin)
 
     def _export_together(self, dump: Dump, keys: list[str]) -> None:
         remaining = dict.fromkeys(keys)
         try:
-            for key, row in self._table.scan(keys):
+            for key, row in self.table.scan(keys):
                 _export_row(dump, key, row)
                 del remaining[key]
         except LimitExceeded:
@@ -152,7 +152,7 @@ class TableSite(Site):
 
     def _export_alone(self, dump: Dump, key: str) -> None:
         try:
-            (row,) = self._table.get([key])
+            (row,) = self.table.get([key])
         except LimitExceeded as error:
             application, own_key = split_application(key)
             dump.skip_oversized(backup_name(application, own_key.removeprefix(f"{rows.ARTIFACTS}/")), error)
@@ -162,7 +162,7 @@ class TableSite(Site):
 
     def application(self, name: str) -> Site:
         pool = self.pool and self.pool.application(name)
-        table = ApplicationTable(self._table, name)
+        table = ApplicationTable(self.table, name)
         return ApplicationSite(table, pool, self._trust, self._secret, self._entries_at, client=self._client)
 
     def names(self) -> list[str]:
@@ -170,7 +170,7 @@ class TableSite(Site):
         return [name for name in self.store.names() if name not in expired]
 
     def time(self) -> float:
-        return self._table.time()
+        return self.table.time()
 
     def remove_expired(self, names: Collection[str]) -> None:
         for name in self.store.expired([name for name in self.store.expiring() if name in names]):
@@ -180,23 +180,23 @@ class TableSite(Site):
         return rows.verified(name, self.store.row(name).value, None)
 
     def digests(self, names: Sequence[str]) -> list[str | None]:
-        found = zip(names, self._table.get(list(map(key_of, names)), values=False), strict=True)
+        found = zip(names, self.table.get(list(map(key_of, names)), values=False), strict=True)
         return [
             None if row is None else VersionSummary.parse(name, row.summary).digest for name, row in found
         ]
 
     def certify(self, keys: Iterable[bytes], secrets: Sequence[str]) -> None:
-        rows.add_certificates(self._table, keys, secrets)
+        rows.add_certificates(self.table, keys, secrets)
 
     def allow_older_versions(self) -> None:
-        if not self._table.info().detects_rollback:
-            OnPool(self._table, self.store.keys, cache_home(), 0, _TIMEOUT, "").restored()
+        if not self.table.info().detects_rollback:
+            OnPool(self.table, self.store.keys, cache_home(), 0, _TIMEOUT, "").restored()
 
     def add(self, artifacts: Sequence[tuple[str, Artifact]]) -> None:
         for name, artifact in artifacts:
             summary = rows.summary_of(artifact, self.keys.signer)
             own = RowWrite(key_of(name), None, storing.file_bytes(artifact), summary)
-            self._table.write_all([*marking(artifact.version), own])
+            self.table.write_all([*marking(artifact.version), own])
 
     def replace(self, name: str, artifact: Artifact) -> None:
         self.store.save(name, artifact.copy(), expires=artifact.version.expires if artifact.version else None)
@@ -206,10 +206,10 @@ class TableSite(Site):
         self.store.kept.add(name, artifact.sequence, storing.file_bytes(artifact), summary)
 
     def add_removal(self, name: str, last: VersionSummary) -> None:
-        self._table.put(f"{rows.REMOVALS}/{name}", None, summary=last.packed())
+        self.table.put(f"{rows.REMOVALS}/{name}", None, summary=last.packed())
 
     def add_plain_files(self, name: str, file_ids: Sequence[str]) -> None:
-        archive = PlainFileRows(self._table, name)
+        archive = PlainFileRows(self.table, name)
         archive.add([file_id for file_id in file_ids if file_id not in archive])
 
 
@@ -250,7 +250,7 @@ class ReplicaSite(TableSite):
             dump.keep_alive = renew
             dump.summary.revision = summary.revision
             dump.total = sum(summary.totals.get(space, (0, 0))[0] for space in (ENTRY, FILE, ROW))
-            _export_snapshot(dump, snapshot, _EarlierExport(dump, self._table))
+            _export_snapshot(dump, snapshot, _EarlierExport(dump, self.table))
 
     def skip_revisions(self, revision: int) -> None:
         # The backup's store may have issued any number of revisions after it.

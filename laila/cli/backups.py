@@ -32,10 +32,11 @@ from laila.backup.site import Site
 from laila.backup.table_site import ENTRIES, ReplicaSite, TableSite
 from laila.backup.tally import OnConflict
 from laila.backup.volume_site import APPLICATIONS, VolumeSite
+from laila.cli.application_hints import Hint, application_hint
 from laila.cli.command import command, group, option, timeout_option, trust_options
 from laila.cli.identity import IDENTITY_OPTION, command_policy
 from laila.cli.output import ProgressBar, print_result, when
-from laila.cli.replicas import credentials, open_replicas
+from laila.cli.replicas import credentials, names_replica_directories, open_replicas
 from laila.cli.storages import (
     NODES_OPTIONS,
     REPLICAS,
@@ -118,10 +119,10 @@ def _as_job() -> Iterator[None]:
 def _open_site(arguments: argparse.Namespace, *, restoring: bool = False) -> Iterator[tuple[Site, TrustSet]]:
     """Open the storage in --store, and yield it with the signers that the command trusts."""
     store, *others = named_stores(arguments)
-    if arguments.locks is not None and (others or is_node(store) or _names_replica_directories(store)):
+    if arguments.locks is not None and (others or is_node(store) or names_replica_directories(store)):
         raise BadConfig("only a shared directory has a lock service; leave out --locks")
     opening: Callable[..., contextlib.AbstractContextManager[tuple[Site, TrustSet]]]
-    if others or _names_replica_directories(store):
+    if others or names_replica_directories(store):
         opening = _open_replicas
     elif is_node(store):
         opening = _open_nodes
@@ -129,8 +130,12 @@ def _open_site(arguments: argparse.Namespace, *, restoring: bool = False) -> Ite
         opening = _open_directory_or_pool
     with opening(arguments, restoring=restoring) as (site, trust):
         if not restoring and not site.exists():
-            raise no_store(site.location)
+            raise NotFound(_hint(site).explain(no_store(site.location).message))
         yield site.without_entries() if arguments.without_entries and not restoring else site, trust
+
+
+def _hint(site: Site) -> Hint:
+    return application_hint(site.table) if isinstance(site, TableSite) else Hint()
 
 
 @contextlib.contextmanager
@@ -148,24 +153,12 @@ def _local_paths(store: str) -> list[Path]:
     """Return the directories or the file that a value of --store names."""
     if is_node(store):
         return []
-    if _names_replica_directories(store):
+    if names_replica_directories(store):
         return [Path(name.strip()) for name in store.removeprefix(REPLICAS).split(",") if name.strip()]
     if not names_pool(store):
         return [Path(store)]
     kind, _, place = store.partition("?application=")[0].partition(":")
     return [expanded(place)] if kind in ("filesystem", "sqlite") else []
-
-
-def _names_replica_directories(store: str) -> bool:
-    """Return whether an argument is a list of directories, or one directory that is a replica."""
-    if store.startswith(REPLICAS):
-        return True
-    if names_pool(store):
-        return False
-    if "," in store and not Path(store).is_dir():
-        return True
-    with reported(f"read {store}"):
-        return Directory(Path(store)).stored_identity() is not None
 
 
 @contextlib.contextmanager
@@ -465,7 +458,7 @@ def _selection(arguments: argparse.Namespace, backup: VerifiedBackup) -> Selecti
 def _application_hint(stores: list[str], application: str) -> str:
     """Say how a program reaches one of the restored applications. The address itself may have a password."""
     store = stores[0]
-    if len(stores) > 1 or is_node(store) or _names_replica_directories(store):
+    if len(stores) > 1 or is_node(store) or names_replica_directories(store):
         way = f"/{application} after the name of the pool"
     elif names_pool(store):
         way = f"the option application={application}"

@@ -7,9 +7,11 @@ import contextlib
 import sys
 from collections.abc import Callable, Collection, Iterator, Sequence
 from functools import partial
+from pathlib import Path
 from typing import NamedTuple
 
 from laila.artifacts import TrustSet, default_identity
+from laila.cli.application_hints import application_hint, naming_applications, report_hint
 from laila.cli.command import Command, Option, Run, command, group, option, timeout_option, trust_options
 from laila.cli.identity import IDENTITY_OPTION, command_policy
 from laila.cli.output import print_result, trust_set
@@ -21,7 +23,9 @@ from laila.cli.replica_table import (
     verify_lines,
     version_lines,
 )
-from laila.cli.storages import REPLICAS, named_stores, store_option, values_on_disk
+from laila.cli.storages import REPLICAS, named_stores, names_pool, store_option, values_on_disk
+from laila.coordination.application_table import table_of
+from laila.coordination.table import Table
 from laila.errors import (
     BadConfig,
     ConditionFailed,
@@ -31,13 +35,25 @@ from laila.errors import (
     UnknownService,
     UpgradeRequired,
 )
-from laila.replication.addresses import DEFAULT_STORE, NodesAddress, address_of, is_node, listed_replicas
+from laila.replication.addresses import (
+    DEFAULT_STORE,
+    NodesAddress,
+    address_of,
+    is_node,
+    joined_address,
+    listed_replicas,
+)
 from laila.replication.admin import Admin
 from laila.replication.client import Client
 from laila.replication.opening import await_store, open_client, refuse_pools, refusing_pools
 from laila.replication.raft.messages import Membership
+from laila.replication.replica_table import ReplicaTable
+from laila.replication.served_names import opening_application
+from laila.replication.storage.directory import Directory
+from laila.servers.store_argument import StoreArgument
 from laila.stores.replicated.store import ReplicatedStore
 from laila.system.display.formatting import plain
+from laila.system.files.durable_files import reported
 from laila.system.units import size
 from laila.trust.keyring import Keyring, command_keyring
 from laila.trust.secret import is_known
@@ -122,6 +138,8 @@ def verify(arguments: argparse.Namespace) -> int:
             return 0 if comparison["ok"] else 1
         with store.open_artifacts() as artifacts:
             verdicts = {name: artifacts.verify_replicas(name) for name in arguments.names}
+        if not any(replica["exists"] for replicas in verdicts.values() for replica in replicas.values()):
+            report_hint(arguments, application_hint(store.table))
     ok = not any(replica["error"] for replicas in verdicts.values() for replica in replicas.values())
     print_result(arguments, {"ok": ok, "names": verdicts}, lambda _: verify_lines(verdicts))
     return 0 if ok else 1
@@ -174,13 +192,17 @@ def scrub(arguments: argparse.Namespace) -> int:
 
 @_action(
     "show the versions of a name",
-    "Show the versions of a name, oldest first, as its newest version lists them.",
+    "Show the versions of a name that can be loaded, oldest first.",
     ("printed", "no replica knows the name"),
     "examples:\n  laila replicas history important-data",
     option("NAME", "the artifact's name"),
 )
 def history(arguments: argparse.Namespace) -> None:
-    with open_replicas(arguments) as store, store.open_artifacts() as artifacts:
+    with (
+        open_replicas(arguments) as store,
+        store.open_artifacts() as artifacts,
+        naming_applications(store.table),
+    ):
         versions = artifacts.history(arguments.name)
     rows = [
         {"version": version.sequence, "at": version.at, "root": version.root, "parent": version.parent}
@@ -269,7 +291,14 @@ class OpenedReplicas(NamedTuple):
     trust: TrustSet
     secret: Keyring | None
     application: str
-    open_artifacts: Callable[[], ReplicatedStore]
+    open_artifacts: Callable[..., ReplicatedStore]
+
+    @property
+    def table(self) -> Table:
+        """The rows of the application, or of the whole store."""
+        whole = ReplicaTable(lambda: self.client)
+        whole.argument = StoreArgument(joined_address(sorted(self.client.transport.listed)))
+        return table_of(whole, self.application)
 
 
 @contextlib.contextmanager
@@ -292,7 +321,7 @@ def open_replicas(
             policy=policy,
             timeout=arguments.timeout,
         )
-        with contextlib.closing(client.transport), refusing_pools(client):
+        with contextlib.closing(client.transport), opening_application(application), refusing_pools(client):
             if quorum:
                 await_store(client, create=create, restoring=restoring)
             yield OpenedReplicas(client, trust, secret, application, open_artifacts)
@@ -308,6 +337,18 @@ def credentials(
     if restoring:  # this process signs what it overwrites
         trust = trust.with_keys(default_identity())
     return trust, secret
+
+
+def names_replica_directories(store: str) -> bool:
+    """Return whether an argument is a list of directories, or one directory that is a replica."""
+    if store.startswith(REPLICAS):
+        return True
+    if names_pool(store):
+        return False
+    if "," in store and not Path(store).is_dir():
+        return True
+    with reported(f"read {store}"):
+        return Directory(Path(store)).stored_identity() is not None
 
 
 def _split_directories(stores: Sequence[str]) -> list[str]:

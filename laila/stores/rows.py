@@ -7,8 +7,9 @@ write the table can put anything there, so `version()` relies on it only if a tr
 from __future__ import annotations
 
 import contextlib
+import re
 import tempfile
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
 from typing import NamedTuple
@@ -28,6 +29,7 @@ from laila.system.files.durable_files import reported
 from laila.system.files.maps import map_file
 from laila.system.memory import buffers
 from laila.system.memory.scratch import temporary_map
+from laila.system.name_rules import MAX_BYTES
 from laila.system.records import later_release
 from laila.trust.identity import Identity
 from laila.trust.keyring import Secret
@@ -47,6 +49,8 @@ IN_MEMORY = 16 << 20
 CERTIFICATES = "certificates"
 RESTORES = "restores"
 RESTORE_RECORD = f"{RESTORES}/latest"
+_IN_NO_NAME = re.compile("[\0/\ud800-\udfff]")
+"""Characters that a server would refuse in a prefix."""
 _ATTESTED = b"laila version summary 1\n"
 """Begins the signed message, so that nothing else that a key has signed can pass for it."""
 
@@ -163,6 +167,16 @@ def summary_of(artifact: Artifact, signer: Signer) -> bytes:
 
 def key_of(name: str) -> str:
     return f"{ARTIFACTS}/{name}"
+
+
+def pages_of_names(table: Table, space: str, prefix: str) -> Iterator[list[str]]:
+    """Yield the names in a space that begin with a prefix, as the table returns them."""
+    after = ""
+    more = len(prefix) <= MAX_BYTES and not _IN_NO_NAME.search(prefix)
+    while more:
+        names, more = table.names_from(space, prefix, after)
+        yield names
+        after = names[-1] if names else after
 
 
 def signed(artifact: Artifact, signer: Signer) -> Buffer:

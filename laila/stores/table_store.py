@@ -171,7 +171,11 @@ class TableStore:
         return row is not None and (marker is None or not self.expired([name]))
 
     def names(self, prefix: str = "") -> list[str]:
-        return [name for name in self.table.names(rows.ARTIFACTS) if name.startswith(prefix)]
+        if not prefix:
+            return self.table.names(rows.ARTIFACTS)
+        return sorted(
+            name for page in rows.pages_of_names(self.table, rows.ARTIFACTS, prefix) for name in page
+        )
 
     def time(self) -> float:
         return self.table.time()

@@ -23,6 +23,7 @@ from laila.replication.client import Client
 from laila.replication.commands import Row
 from laila.replication.opening import ForkSafeClient
 from laila.replication.replica_table import ReplicaTable, name_of, replica_key
+from laila.replication.served_names import opening_application
 from laila.servers.store_argument import StoreArgument
 from laila.stores import retention, rows
 from laila.stores.base import Store, for_coroutines
@@ -103,7 +104,8 @@ class ReplicatedStore(Store):
             whole_table.argument = StoreArgument(address_of(listed[0]))
         table = table_of(whole_table, self._application)
         self._keys = rows.store_keys(table, identity, trust, secret)
-        self._client = ForkSafeClient(replicas, self._keys.secret, policy, timeout)
+        with opening_application(self._application):
+            self._client = ForkSafeClient(replicas, self._keys.secret, policy, timeout)
         self._labels = {address_of(location): os.fspath(location) for location in listed}
         directories = [Path(address) for address in self._labels if not is_node(address)]
         self._engine = TableStore(
