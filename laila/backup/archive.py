@@ -369,11 +369,6 @@ class VerifiedBackup(BackupReader):
                 digests[own_name] = digest
             progress(len(self._versions), None, self._bytes_read)
 
-    def artifacts(self, application: str = "") -> Iterator[tuple[str, memoryview]]:
-        """Read a seekable file again, and yield the name and the file of each artifact. Raises Corrupt."""
-        for name in self.artifact_digests[application]:
-            yield name, self.artifact(name, application)
-
     def earlier(
         self, wanted: Callable[[str], bool], application: str = ""
     ) -> Iterator[tuple[str, memoryview]]:

@@ -52,6 +52,7 @@ from laila.cli.storages import (
     store_option,
     values_on_disk,
 )
+from laila.connection.embedded.address import EmbeddedAddress, is_embedded
 from laila.connection.node_table import NodeTable
 from laila.connection.opening import directory_of, open_table, split_application
 from laila.errors import AlreadyPublished, BadConfig, BadValue, ConditionFailed, Corrupt, LailaError, NotFound
@@ -151,7 +152,7 @@ def _open_target(arguments: argparse.Namespace) -> Iterator[tuple[Site, TrustSet
 
 def _local_paths(store: str) -> list[Path]:
     """Return the directories or the file that a value of --store names."""
-    if is_node(store):
+    if is_node(store) or is_embedded(store):  # an embedded store exists, and is private
         return []
     if names_replica_directories(store):
         return [Path(name.strip()) for name in store.removeprefix(REPLICAS).split(",") if name.strip()]
@@ -440,6 +441,8 @@ def _selection(arguments: argparse.Namespace, backup: VerifiedBackup) -> Selecti
     addressed = ""
     if is_node(store):
         addressed = NodesAddress.parse(store, DEFAULT_POOL).application
+    elif is_embedded(store):
+        addressed = EmbeddedAddress.parse(store).application
     elif names_pool(store) and "application=" in store:
         addressed = split_application(store)[1]
     source = arguments.application
@@ -458,7 +461,9 @@ def _selection(arguments: argparse.Namespace, backup: VerifiedBackup) -> Selecti
 def _application_hint(stores: list[str], application: str) -> str:
     """Say how a program reaches one of the restored applications. The address itself may have a password."""
     store = stores[0]
-    if len(stores) > 1 or is_node(store) or names_replica_directories(store):
+    if is_embedded(store):
+        way = f"?application={application} after the directory"
+    elif len(stores) > 1 or is_node(store) or names_replica_directories(store):
         way = f"/{application} after the name of the pool"
     elif names_pool(store):
         way = f"the option application={application}"

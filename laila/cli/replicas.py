@@ -23,7 +23,9 @@ from laila.cli.replica_table import (
     verify_lines,
     version_lines,
 )
-from laila.cli.storages import REPLICAS, named_stores, names_pool, store_option, values_on_disk
+from laila.cli.storages import REPLICAS, named_store, named_stores, names_pool, store_option, values_on_disk
+from laila.connection.embedded.address import EmbeddedAddress, is_embedded
+from laila.connection.retries import MAX_OUTAGE
 from laila.coordination.application_table import table_of
 from laila.coordination.table import Table
 from laila.errors import (
@@ -51,7 +53,7 @@ from laila.replication.replica_table import ReplicaTable
 from laila.replication.served_names import opening_application
 from laila.replication.storage.directory import Directory
 from laila.servers.store_argument import StoreArgument
-from laila.stores.replicated.store import ReplicatedStore
+from laila.stores.replicated.store import ApplicationStore, ReplicatedStore
 from laila.system.display.formatting import plain
 from laila.system.files.durable_files import reported
 from laila.system.units import size
@@ -292,12 +294,13 @@ class OpenedReplicas(NamedTuple):
     secret: Keyring | None
     application: str
     open_artifacts: Callable[..., ReplicatedStore]
+    address: str
 
     @property
     def table(self) -> Table:
         """The rows of the application, or of the whole store."""
         whole = ReplicaTable(lambda: self.client)
-        whole.argument = StoreArgument(joined_address(sorted(self.client.transport.listed)))
+        whole.argument = StoreArgument(self.address)
         return table_of(whole, self.application)
 
 
@@ -306,6 +309,10 @@ def open_replicas(
     arguments: argparse.Namespace, *, quorum: bool = True, restoring: bool = False, create: bool = False
 ) -> Iterator[OpenedReplicas]:
     """Open the store for the block, and wait for its `quorum`. With `create`, blank replicas get a store."""
+    if any(map(is_embedded, named_stores(arguments))):
+        with _open_embedded(arguments) as opened:
+            yield opened
+        return
     named = _split_directories(named_stores(arguments))
     members = _members(named, "--store")
     application = listed_replicas(named)[1]
@@ -324,7 +331,31 @@ def open_replicas(
         with contextlib.closing(client.transport), opening_application(application), refusing_pools(client):
             if quorum:
                 await_store(client, create=create, restoring=restoring)
-            yield OpenedReplicas(client, trust, secret, application, open_artifacts)
+            yield OpenedReplicas(client, trust, secret, application, open_artifacts, joined_address(members))
+
+
+@contextlib.contextmanager
+def _open_embedded(arguments: argparse.Namespace) -> Iterator[OpenedReplicas]:
+    """Open the one replica of an embedded store. It has its own secret, so --secret-file plays no part."""
+    from laila.connection.embedded.directory import StoreDirectory
+    from laila.connection.embedded.pool import EmbeddedPool
+
+    address = EmbeddedAddress.parse(named_store(arguments))
+    timeout = MAX_OUTAGE if arguments.timeout is None else arguments.timeout
+    with values_on_disk(), EmbeddedPool(StoreDirectory(address.root), timeout) as pool:
+        client = pool.backend.client
+        trust = (trust_set(arguments, pool.keyring) or TrustSet()).with_keys(default_identity())
+        open_artifacts = partial(
+            ApplicationStore,
+            client,
+            address.application,
+            trust=trust,
+            secret=pool.keyring,
+            timeout=arguments.timeout,
+        )
+        yield OpenedReplicas(
+            client, trust, pool.keyring, address.application, open_artifacts, str(address.root)
+        )
 
 
 def credentials(
@@ -340,8 +371,8 @@ def credentials(
 
 
 def names_replica_directories(store: str) -> bool:
-    """Return whether an argument is a list of directories, or one directory that is a replica."""
-    if store.startswith(REPLICAS):
+    """Return whether an argument is a list of directories, or one directory that is or has a replica."""
+    if store.startswith(REPLICAS) or is_embedded(store):
         return True
     if names_pool(store):
         return False

@@ -81,6 +81,7 @@ class ReplicatedStore(Store):
     """
 
     _engine: TableStore
+    _application = ""
 
     def __init__(
         self,
@@ -95,7 +96,6 @@ class ReplicatedStore(Store):
     ) -> None:
         keep = retention.check_keep(keep_versions)
         listed: list[Location] = []
-        self._application = ""
         if not isinstance(replicas, Client):
             listed, self._application = listed_replicas(replicas)
             replicas = listed
@@ -209,3 +209,11 @@ class ReplicatedStore(Store):
                 if not retention.is_expired(artifact.version, self._engine.time):
                     yield artifact
                     deadline = self._clock.now() + timeout
+
+
+class ApplicationStore(ReplicatedStore):
+    """The artifacts of one application, for a caller that has a client but no address of nodes."""
+
+    def __init__(self, client: Client, application: str, **options: Any) -> None:
+        self._application = application
+        super().__init__(client, **options)
