@@ -31,7 +31,10 @@ def nickname_id(nickname: str) -> str:
     """The id for a nickname, the same in every process: `nickname_id("remote-entry")[:8] == "f69bf63a"`."""
     # This is uuid5, in a quarter of its time.
     digest = _hash_of_namespace().copy()
-    digest.update(nickname.encode())
+    try:
+        digest.update(nickname.encode())
+    except UnicodeEncodeError as error:
+        raise BadValue(f"the nickname {nickname[:80]!a} is not valid Unicode: {error.reason}") from None
     digits = digest.hexdigest()
     variant = _VARIANT[digits[16]]
     return f"{digits[:8]}-{digits[8:12]}-5{digits[13:16]}-{variant}{digits[17:20]}-{digits[20:32]}"
