@@ -17,7 +17,7 @@ SHOP = "laila://127.0.0.1:1/cluster/shop"
     [
         ({"LAILA_STOR": SHOP}, "ls", "did you mean LAILA_STORE?"),
         ({"LAILA_LOCK": "/mnt/locks"}, "lock job -- true", "did you mean LAILA_LOCKS?"),
-        ({"LAILA_STORE": "/mnt/shared"}, "memorize 1", "LAILA_STORE is not the address of a pool"),
+        ({"LAILA_STORE": "/mnt/shared"}, "memorize 1", "LAILA_STORE is neither the address of a pool"),
         ({"LAILA_STORE": SHOP}, "ls --pool durable", "pass --store or --node"),
         ({"LAILA_STORE": SHOP, "LAILA_NODE": "127.0.0.1:1"}, "ls", "pass --store or --node"),
         ({"LAILA_CONFIG": "/no/node.toml"}, "status", "/no/node.toml cannot be read"),

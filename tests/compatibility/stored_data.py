@@ -14,6 +14,8 @@ from unittest import mock
 
 import laila
 from laila import DistributedAgent, ReplicatedPool, SharedArtifactStore
+from laila.connection.embedded.directory import StoreDirectory
+from laila.connection.embedded.pool import EmbeddedPool
 from laila.locks.lock_server import ServerSettings
 from laila.locks.table_lock import TableService
 from laila.maif import load_maif
@@ -36,6 +38,7 @@ def write(root: Path) -> None:
     (root / "secret").write_text(SECRET)
     (root / "credential").write_text(credential(SECRET, Role.WRITE))
     with machine(root):
+        laila.connect(root / "embedded").close()
         for pool in _pools(root):
             _write_entries(pool)
             _write_entries(pool.application("the-shop"))
@@ -124,6 +127,9 @@ def _pools(root: Path) -> Iterator[Pool]:
         lambda: FilesystemPool(root / "filesystem"),
     ):
         with open_pool() as pool:
+            yield pool
+    if (root / "embedded").exists():  # 0.1.0 has none
+        with EmbeddedPool(StoreDirectory(root / "embedded")) as pool:
             yield pool
 
 

@@ -188,7 +188,7 @@ def test_a_node_with_peers_refuses_locks_in_a_pool_of_its_own(tmp_path: Path) ->
     ("arguments", "advice"),
     [
         ({}, "set LAILA_STORE"),
-        ({"address": "/mnt/shared"}, "takes an address like laila://"),
+        ({"address": "localhost/cluster"}, "takes an address like laila://"),
         ({"address": "laila:7400"}, "takes an address like laila://"),
         ({"address": "laila://laila:7400/cluster"}, "set LAILA_SECRET_FILE"),
         ({"address": "laila://laila/cluster", "secret": SECRET}, "port"),

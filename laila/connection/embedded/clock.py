@@ -30,7 +30,7 @@ class StoreClock(Clock):
     """
 
     __slots__ = ("_file",)
-    _unlisted = ("ahead", "boot", "condition", "create", "event", "now", "queue", "sleep", "start")
+    _unlisted = "ahead boot condition create event now queue sleep start"
 
     def __init__(self, file: Path) -> None:
         self._file = file
