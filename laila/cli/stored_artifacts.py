@@ -15,11 +15,9 @@ from laila.artifacts import Artifact, Version, create_maif, storing
 from laila.artifacts.file_writer import FileOutput
 from laila.artifacts.layout import MAGIC
 from laila.artifacts.signing import agent_id_of
-from laila.cli.application_hints import Hint, application_hint, naming_applications, report_empty, report_hint
 from laila.cli.command import Command, Option, Run, command, option, trust_options
 from laila.cli.identity import optional_secret
 from laila.cli.output import for_stdout, print_result, show, trust_set, when
-from laila.cli.replicas import names_replica_directories, open_replicas
 from laila.cli.storages import (
     NODES_OPTIONS,
     STORAGE_HELP,
@@ -32,17 +30,25 @@ from laila.cli.storages import (
     store_option,
     values_on_disk,
 )
-from laila.connection.opening import Storage, directory_of, open_table
-from laila.coordination.table import Table
 from laila.errors import ArtifactError, BadConfig, ConditionFailed, NotFound
-from laila.replication.addresses import is_node
-from laila.stores.base import Store
-from laila.stores.listing import ListedArtifact, list_directory, list_table
-from laila.stores.shared import SharedArtifactStore
-from laila.stores.shared.store_directory import StoreDirectory, has_store
 from laila.system.display.formatting import plain, quantity, size, table
 from laila.system.files.durable_files import reported
 from laila.system.name_rules import check_name
+lazy from laila.cli.application_hints import (
+    Hint,
+    application_hint,
+    naming_applications,
+    report_empty,
+    report_hint,
+)
+lazy from laila.cli.replicas import names_replica_directories, open_replicas
+lazy from laila.connection.opening import Storage, directory_of, open_table
+lazy from laila.coordination.table import Table
+lazy from laila.replication.addresses import is_node
+lazy from laila.stores.base import Store
+lazy from laila.stores.listing import ListedArtifact, list_directory, list_table
+lazy from laila.stores.shared import SharedArtifactStore
+lazy from laila.stores.shared.store_directory import StoreDirectory, has_store
 
 _CODES = """
 

@@ -11,7 +11,7 @@ import msgspec
 
 from laila.artifacts import Version
 from laila.coordination.table import ANY_VERSION, RowWrite, StoredRow, Table
-from laila.errors import ArtifactError, LailaError
+from laila.errors import ArtifactError, LailaError, UpgradeRequired
 from laila.stores import retention, rows
 from laila.stores.rows import EXPIRING, PAGE, VersionSummary, key_of
 
@@ -46,6 +46,16 @@ def marker_key(name: str) -> str:
     return f"{EXPIRING}/{name}"
 
 
+def _may_expire(row: StoredRow | None) -> bool:
+    """Return False if the summary has an attestation, which it cannot have for a version with a ttl."""
+    if row is None:
+        return False
+    try:
+        return VersionSummary.parse("", row.summary).attestation is None
+    except ArtifactError, UpgradeRequired:
+        return True
+
+
 class ExpiryRows:
     """Tells which artifacts of a table have expired by its server's clock, without verifying them. Thread-safe."""
 
@@ -54,6 +64,12 @@ class ExpiryRows:
 
     def names(self) -> list[str]:
         return self._table.names(EXPIRING)
+
+    def marker_of(self, name: str, row: StoredRow | None) -> StoredRow | None:
+        """Return the marker of the artifact in `row`. This takes no request if its summary rules out a ttl."""
+        if not _may_expire(row):
+            return None
+        return self._table.get([marker_key(name)], values=False)[0]
 
     def expired(self, names: Sequence[str]) -> list[str]:
         if not names:
@@ -73,8 +89,7 @@ class ExpiryRows:
             marker = Marker.of(marker_row)
             if marker is not None and marker.root == summary.root:
                 return marker.expires <= clock()
-            # The marker is that of a save which has failed. Only a version without a ttl has an attestation.
-            if summary.attestation is None:
+            if summary.attestation is None:  # the marker is that of a save which has failed
                 (stored,) = self._table.get([key_of(name)])
                 if stored is not None and stored.version == row.version:
                     return retention.is_expired(rows.verified(name, stored.value, None).version, clock)
@@ -87,11 +102,11 @@ class ExpiryRows:
                 self._table.delete(marker_key(name), marker.version)
 
     def prune(self) -> None:
-        """Delete the markers of artifacts that have gone."""
+        """Delete the markers of versions that have gone."""
         now = self._table.time()
         for name, row, marker_row in self._read(self.names()):
             marker = Marker.of(marker_row)
-            if row is None and (marker is None or marker.expires + _GRACE < now):
+            if not _may_expire(row) and (marker is None or marker.expires + _GRACE < now):
                 self.unmark(name, marker_row)
 
     def _read(self, names: Sequence[str]) -> Iterator[tuple[str, StoredRow | None, StoredRow | None]]:

@@ -286,24 +286,25 @@ class TableStore:
 
     def _rows_of(self, name: str, *, values: bool = False) -> _Rows:
         """Read the rows of a name. A damaged artifact is returned without its value, so that it can be replaced."""
-        spaces = rows.ARTIFACTS, SAVE_LOCKS, rows.REMOVALS, rows.KEPT, rows.EXPIRING
-        keys = [f"{space}/{name}" for space in spaces]
+        keys = [f"{space}/{name}" for space in (rows.ARTIFACTS, SAVE_LOCKS, rows.REMOVALS, rows.KEPT)]
+        found = None
         if values:
             with contextlib.suppress(Corrupt):
-                found = _Rows(*self.table.get(keys))
-                if found.artifact is None or found.artifact.summary:
-                    return found
-        return _Rows(*self.table.get(keys, values=False))
+                found = self.table.get(keys)
+        if found is None or (found[0] is not None and not found[0].summary):
+            found = self.table.get(keys, values=False)
+        artifact, save_lock, removal, kept = found
+        return _Rows(artifact, save_lock, removal, kept, self._expiry.marker_of(name, artifact))
 
     def _keeping(self, name: str, sequence: int, found: _Rows) -> list[RowWrite]:
-        """Return the writes that keep the current version. They fail with the save if that has changed meanwhile."""
-        assert found.artifact is not None
-        replaced: StoredRow | None = found.artifact
-        if not len(found.artifact.value) and self._keep != 0:
-            replaced = self._rows_of(name, values=True).artifact
-            if replaced is None or not len(replaced.value) or replaced.summary != found.artifact.summary:
-                return []
+        """Return the writes that keep the current version. If that has changed meanwhile, the save fails anyway."""
+        replaced = found.artifact
         assert replaced is not None
+        if not len(replaced.value) and self._keep != 0:
+            again = self._rows_of(name, values=True).artifact
+            if again is None or not len(again.value) or again.summary != replaced.summary:
+                return []
+            replaced = again
         return self.kept.keeping(name, sequence, replaced, self._index(name, found), found.removal)
 
     def _clearing(self, name: str, found: _Rows) -> list[RowWrite]:

@@ -41,6 +41,8 @@ from laila.replication.protocol import Missing, Pieces
 from laila.replication.raft.core import HardState
 from laila.replication.raft.messages import LogEntry, Message
 from laila.replication.storage.table import Header
+from laila.stores.expiry_rows import Marker
+from laila.stores.kept_rows import Index
 from laila.stores.rows import VersionSummary
 from laila.system.files.mounts import Mount
 from laila.system.files.volume_verdict import Evidence, VolumeVerdict
@@ -67,7 +69,7 @@ RECORDS: dict[str, tuple[type, ...]] = {
         LogEntry,
         HardState,
     ),
-    "stored in a row": (LockQueue, VersionSummary),
+    "stored in a row": (LockQueue, VersionSummary, Index, Marker),
 }
 
 

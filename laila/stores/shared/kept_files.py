@@ -110,7 +110,8 @@ class KeptOnVolume:
         temporary = root / f".{current.name}.{os.urandom(6).hex()}.tmp"
         with reported(f"write {target}"):
             refuse_links(self._root, target.parent)
-            make_directory(target.parent, below=root)
+            if not target.parent.is_dir():
+                make_directory(target.parent, below=root)
             if file is None and self._link(current, temporary):
                 try:
                     hold.staging.replace(temporary, target)
@@ -131,7 +132,7 @@ class KeptOnVolume:
         if self._directory.mount.fstype in SMB:  # a file that is open under one name blocks the others
             return False
         try:
-            new.hardlink_to(path.resolve())
+            os.link(path, new, follow_symlinks=True)
         except OSError:
             new.unlink(missing_ok=True)  # NFS may have made it, and lost the answer
             return False
@@ -157,7 +158,7 @@ class KeptOnVolume:
     def _files(self, name: str) -> list[tuple[int, int]]:
         """Return the removal and the last version of each file."""
         self._directory.revalidate(self._folder(name))
-        stems = map(_STEM.fullmatch, names_in(self._folder(name), SUFFIX))
+        stems = map(_STEM.fullmatch, names_in(self._folder(name), SUFFIX, checked=False))
         return [(int(stem[1]), int(stem[2])) for stem in stems if stem]
 
     def _removal(self, name: str) -> int:

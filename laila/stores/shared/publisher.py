@@ -157,11 +157,11 @@ class Publisher:
         assert hold is not None
         with hold:
             base = replace(bases[-1], next_fence=hold.fence)
-            self._require_readable(name, base.current)
+            self._require_readable(name, base.current, is_verified=not accept_invalid)
             yield hold, base
 
-    def _require_readable(self, name: str, current: Head | Fingerprint | None) -> None:
-        if isinstance(current, Head) and _is_intact(current):
+    def _require_readable(self, name: str, current: Head | Fingerprint | None, *, is_verified: bool) -> None:
+        if isinstance(current, Head) and (is_verified or _is_intact(current)):
             self._keys.require_readable(name, current.signer, current.certificate)
         else:
             self._keys.require_readable(name)
