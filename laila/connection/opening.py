@@ -11,9 +11,9 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from laila.connection.embedded.address import EmbeddedAddress, is_embedded
+from laila.connection.embedded.address import EmbeddedAddress, is_embedded, is_plainly_a_path
 from laila.connection.embedded.clock import ExactClock, clock_in
-from laila.connection.embedded.directory import StoreDirectory
+from laila.connection.embedded.directory import StoreDirectory, no_store
 from laila.connection.retries import MAX_OUTAGE
 from laila.errors import BadConfig
 from laila.pools.schemes import DURABLE_SERVER_KINDS, open_server_pool, server_kind
@@ -102,6 +102,8 @@ def directory_of(storage: Storage, locks: object = None) -> Path | None:
     is_path = isinstance(storage, os.PathLike) or (isinstance(storage, str) and not _SCHEME.match(storage))
     if is_path and not is_embedded(storage):
         assert isinstance(storage, str | os.PathLike)
+        if is_plainly_a_path(storage) and "?application=" in os.fsdecode(storage):
+            raise BadConfig(str(no_store(EmbeddedAddress.parse(storage).root)))
         return local_path(storage, "the shared directory (an address must be a string)")
     if locks is not None:
         raise BadConfig("a pool needs no lock service, because its writes are conditional; leave out `locks`")

@@ -134,6 +134,12 @@ def test_stores_agents_and_locks_take_the_address_as_they_take_that_of_a_cluster
             assert shop.lock("report").try_acquire() is None
 
 
+def test_a_store_says_that_there_is_no_embedded_one_in_a_mistyped_directory(here: Path) -> None:
+    with pytest.raises(BadConfig, match=f"no embedded store in {here}/dta;"):
+        laila.SharedArtifactStore("./dta?application=shop")
+    assert contents(here) == {}
+
+
 def test_the_format_of_a_later_release_is_refused_untouched(here: Path) -> None:
     laila.connect("./data").close()
     (here / "data/.laila/format").write_text("embedded 2\n")

@@ -12,6 +12,7 @@ from laila.connection.opening import open_pool
 from laila.pools import Pool
 from tests.entries.prefix_conformance import Prefixes
 from tests.locks import test_table_lock
+from tests.locks.lock_conformance import ExpiringLeases
 from tests.replication import test_replicated_pool_conformance as replicated
 
 
@@ -28,7 +29,7 @@ class TestPool(replicated.ReplicatedConformance):
 
 @pytest.mark.real
 @pytest.mark.thorough(but=["kept_out", "never_overlap"])
-class TestLocks(test_table_lock.OnTable):
+class TestLocks(ExpiringLeases, test_table_lock.OnTable):
     @pytest.fixture
     def address(self, tmp_path: Path) -> str:
         return new_store(tmp_path)
