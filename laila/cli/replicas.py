@@ -51,7 +51,6 @@ from laila.replication.opening import await_store, open_client, refuse_pools, re
 from laila.replication.raft.messages import Membership
 from laila.replication.replica_table import ReplicaTable
 from laila.replication.served_names import opening_application
-from laila.replication.storage.directory import Directory
 from laila.servers.store_argument import StoreArgument
 from laila.stores.replicated.store import ApplicationStore, ReplicatedStore
 from laila.system.display.formatting import plain
@@ -59,6 +58,7 @@ from laila.system.files.durable_files import reported
 from laila.system.units import size
 from laila.trust.keyring import Keyring, command_keyring
 from laila.trust.secret import is_known
+lazy from laila.replication.storage.directory import Directory
 
 _REPLICA_HELP = """
 Name the replicas with --store or in LAILA_STORE: laila://HOST:PORT,HOST:PORT,…/STORE for those that nodes

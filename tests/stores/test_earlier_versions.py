@@ -14,15 +14,26 @@ from typing import Any
 
 import pytest
 
+import laila
 from laila import SharedArtifactStore
 from laila.artifacts import TrustSet, load_maif, storing
-from laila.errors import AlreadyPublished, ArtifactCorrupt, ArtifactNotFound, BadValue, StorageError
+from laila.errors import (
+    AlreadyPublished,
+    ArtifactCorrupt,
+    ArtifactNotFound,
+    BadValue,
+    LailaError,
+    RolledBack,
+    StorageError,
+)
 from laila.pools.pool_table import PoolTable
 from laila.replication.client import Client
 from laila.stores import expiry_sweep, rows
 from laila.stores.base import Store
 from laila.stores.kept_rows import KeptRows
 from laila.stores.shared.kept_files import KeptOnVolume
+from laila.trust.authorities import credential
+from laila.trust.keyring import Role
 from tests.coordination.storages import POSTGRES, S3
 from tests.stores.machines import artifact_with
 from tests.stores.version_sites import VersionSite, numbers
@@ -82,6 +93,30 @@ class TestLoading:
             first.save(tmp_path / "first.maif")
             assert load_maif(tmp_path / "first.maif").verify(TrustSet.default())
             assert b"later secret" not in (tmp_path / "first.maif").read_bytes()
+
+    @pytest.mark.parametrize("site", ["nodes"], indirect=True)
+    def test_a_read_only_credential_is_enough(self, site: VersionSite, store: Store) -> None:
+        replace(store, "one", "two")
+        store.add("plan", "three")
+        reading = credential(site.secret("first").read_text(), Role.READ)
+        site.secret("reading").write_text(reading)
+        with site.machine("reader", "reading"), laila.connect(site.address) as connection:
+            reader = connection.artifacts
+            assert [reader.load("plan", version=number).texts[-1] for number in numbers(reader)] == [
+                "one",
+                "two",
+                "three",
+            ]
+            with pytest.raises(LailaError, match="read-only|may not"):
+                reader.revert("plan", 1)
+
+    def test_a_rolled_back_store_gives_no_earlier_version(self, tmp_path: Path) -> None:
+        with SharedArtifactStore(tmp_path / "volume", tmp_path / "cache") as store:
+            replace(store, "one", "two", "three")
+            store.load("plan", version=2).save(tmp_path / "volume" / "plan.maif")
+            for version in (None, 1, 2):
+                with pytest.raises(RolledBack):
+                    store.load("plan", version=version)
 
     def test_an_earlier_version_is_stale(self, store: Store) -> None:
         replace(store, "one", "two")

@@ -120,6 +120,11 @@ class Ours:
         try:
             artifact = self.reader.load("doc")
             (item,) = artifact.get_content_list()
+            if (
+                artifact.sequence > 1
+            ):  # the version that it has replaced is there, and no more than the usual ones
+                self.reader.load("doc", version=artifact.sequence - 1)
+                assert len(list(Path(self.shared, ".laila/earlier").rglob("*.maif"))) <= 10
         except Exception as error:  # whatever it is, it is reported and judged
             return {"error": repr(error)}
         return {"text": item["text"][:20].split()[0], "whole": item["text"] == text_of(int(item["text"].split()[0])),
