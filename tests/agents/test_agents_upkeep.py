@@ -180,7 +180,7 @@ def test_a_read_only_agent_needs_the_secret_to_write(make: Make) -> None:
     secret = new_secret()
     reader = make("worker", secret=credential(secret, Role.READ))
     for write in (reader.register, partial(reader.publish_result, "task", {})):
-        with pytest.raises(Denied, match="name the secret"):
+        with pytest.raises(Denied, match="needs the secret"):
             write()
     make("worker", secret=secret).publish_result("task", {})
     assert reader.get_result("task")["status"] == "ok"
