@@ -24,7 +24,7 @@ from tests.support.waiting import wait_until
 
 NODES_OVER_POSTGRES = pytest.param("nodes over postgres", marks=POSTGRES.marks)
 NODES_OVER_S3 = pytest.param("nodes over s3", marks=S3.marks)
-EVERYWHERE = ["nodes over sqlite", "nodes over replicas", NODES_OVER_POSTGRES, NODES_OVER_S3, POSTGRES, S3]
+EVERYWHERE = ["embedded", "nodes over replicas", NODES_OVER_POSTGRES, NODES_OVER_S3, POSTGRES, S3]
 
 
 class Outcome(NamedTuple):
@@ -68,7 +68,10 @@ def cluster(
     monkeypatch.setenv("LAILA_STATE_DIR", str(tmp_path / "state"))
     kind = getattr(request, "param", "nodes over sqlite")
     with contextlib.ExitStack() as stack:
-        storage = stack.enter_context(opened_storage(kind.removeprefix("nodes over "), tmp_path))
+        if kind == "embedded":
+            storage = str(tmp_path / "data")
+        else:
+            storage = stack.enter_context(opened_storage(kind.removeprefix("nodes over "), tmp_path))
         if kind.startswith("nodes"):
             pool = storage if isinstance(storage, Pool) else stack.enter_context(open_pool(storage))
             storage = stack.enter_context(serving(pool))[0]
