@@ -46,6 +46,13 @@ for number in itertools.count():
     print(number, flush=True)
 """
 
+REPLACER = """
+import laila
+with laila.connect() as shop:
+    shop.forget("before").wait()
+    shop.memorize(laila.constant(1, nickname="after")).wait()
+"""
+
 
 def program(source: str, directory: Path, **variables: str) -> subprocess.Popen[bytes]:
     """Start a program with a key of its own, as in a container."""
@@ -147,8 +154,8 @@ def test_a_backup_stops_no_writer_and_has_one_revision(shop: Connection, tmp_pat
     shop.memorize(constant(large, nickname="before")).wait()
     (tmp_path / "data/snapshots/of-a-killed-backup").mkdir(parents=True)
     with open_pool(str(tmp_path / "data")) as pool, pool.backend.client.snapshot() as snapshot:
-        shop.forget("before").wait()
-        shop.memorize(constant(1, nickname="after")).wait()
+        with program(REPLACER, tmp_path / "writer", LAILA_STORE=shop.address) as writer:
+            assert writer.wait(120) == 0
         assert [large in bytes(row.value) for row in snapshot.rows if row.key.startswith(b"e")] == [True]
     assert list((tmp_path / "data/snapshots").iterdir()) == []
 
