@@ -262,6 +262,12 @@ class NodeConfig:
         "FORMAT",
         f"{settings.alternatives(LOG_FORMATS)} lines on stderr (default: json)",
     )
+    log_writes: str = _key(
+        "no",
+        settings.choice(("yes", "no")),
+        "yes|no",
+        "log each write of a named credential, with its keys but without its values (default: no)",
+    )
     limits: Limits = _key(
         settings.default_limits,
         settings.limits,

@@ -21,10 +21,12 @@ from pathlib import Path
 from typing import Any
 
 from laila.errors import BadConfig, Unreachable
+from laila.net import write_log
 from laila.net.transport.tcp import Listener
 from laila.node import logs, preflight
 from laila.node.config import NodeConfig
 from laila.node.discovery import Discovery
+from laila.node.gate import NodeGate
 from laila.node.http import HttpServer
 from laila.node.logs import LinkLog
 from laila.node.pools import PoolConfig, default_max_bytes, open_pool
@@ -96,6 +98,9 @@ class Daemon:
         policy.communication.access.allowed_nodes = frozenset(config.allow_nodes) or None
         policy.communication.access.relayed_calls = True
         policy.communication.peers.are_expected = bool(config.peers)
+        gate = NodeGate(policy, secrets.keyring)
+        maintenance.callback(gate.close)
+        policy.communication.gate = gate
         self._offer_volumes(policy)
         with policy.communication.paused():  # peers must not find a node that lacks some of its services
             connection = self._listen(policy)
@@ -270,6 +275,7 @@ def run(config: NodeConfig, stop: threading.Event) -> None:
     raise_file_limit()  # containers and services often begin with 1,024, far below max_links
     secrets = preflight.check(config)
     logs.configure(config.log_level, config.log_format, config.name, secrets.seen)
+    write_log.enable(config.log_writes == "yes")
     node = Daemon(config, secrets)
     try:
         link_log = node.start()

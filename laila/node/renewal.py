@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
@@ -13,7 +14,7 @@ from laila.agents.signatures import Signatures
 from laila.agents.signed_files import MAX_FILE
 from laila.artifacts import TrustSet
 from laila.artifacts.trust import Renewed
-from laila.coordination.application_table import keys_in
+from laila.coordination.application_table import keys_in, split_application, table_of
 from laila.coordination.table import Table, space_of
 from laila.errors import LailaError, MixedReplicas
 from laila.replication.addresses import Location
@@ -21,15 +22,18 @@ from laila.replication.opening import await_store, open_client
 from laila.replication.replica_table import ReplicaTable
 from laila.replication.storage.directory import Directory
 from laila.stores import rows
-from laila.stores.rows import ARTIFACTS
+from laila.stores.rows import ARTIFACTS, EARLIER
 from laila.stores.shared import certificate_file
 from laila.trust.keyring import Keyring
 
 if TYPE_CHECKING:
     from laila.peering.policy import Policy
 
-_Signers = tuple[tuple[bytes, bytes | None] | None, ...]
-"""The key and the certificate of each file in a row, or None for a damaged one."""
+_Signer = tuple[bytes, bytes | None] | None
+"""The key and the certificate of a file, or None for a damaged one."""
+_Signers = tuple[_Signer, ...]
+_WITH_SUMMARIES = (ARTIFACTS, EARLIER)
+"""The spaces whose summaries name the signer."""
 _PAGE = 1000
 _MAX_ROW = 4 * MAX_FILE
 """A larger row of a task counts as damaged. Otherwise a writer could exhaust the memory of the node that revokes it."""
@@ -45,21 +49,40 @@ class TableRenewal:
 
     def renew(self, secrets: Sequence[str]) -> Renewed:
         """Certify each signer that one of the secrets makes trusted under all of them. Raises like the table."""
-        keys = keys_in(self._table, (ARTIFACTS, AGENTS, TASKS))
+        keys_of = defaultdict[str, list[str]](list)
+        for key in (*keys_in(self._table, (*_WITH_SUMMARIES, AGENTS, TASKS)), rows.RESTORE_RECORD):
+            keys_of[split_application(key)[0] or self._table.application].append(key)
+        known: dict[int, _Signers] = {}
         distinct: dict[_Signers, _Signers] = {}  # most rows have the same signers, and share one tuple
-        self._known = {
-            row: distinct.setdefault(signers, signers)
-            for row, signers in self._rows([*keys, rows.RESTORE_RECORD])
-        }
-        files = Counter(signer for signers in self._known.values() for signer in signers)
-        trust = TrustSet(secret=Keyring(secrets))
-        trust.learn(rows.certificates(self._table))
-        trusted = [signer for signer in files if signer and trust.trusts(*signer)]
-        if public_keys := {key for key, _ in trusted}:
+        files = Counter[tuple[str, _Signer]]()
+        for application, keys in keys_of.items():
+            for row, signers in self._rows(keys):
+                known[row] = distinct.setdefault(signers, signers)
+                files.update((application, signer) for signer in signers)
+        self._known = known
+        return self._certify(files, secrets)
+
+    def _certify(self, files: Counter[tuple[str, _Signer]], secrets: Sequence[str]) -> Renewed:
+        """A signer that is trusted only in its application must not become trusted in the others."""
+        certificates = rows.certificates(self._table)
+
+        @functools.cache
+        def trust_in(application: str) -> TrustSet:
+            trust = TrustSet(secret=Keyring(secrets), application=application)
+            trust.learn(certificates)
+            return trust
+
+        keys_of = defaultdict[str, set[bytes]](set)
+        trusted = 0
+        for (application, signer), count in files.items():
+            if signer is not None and trust_in(application).trusts(*signer):
+                keys_of["" if trust_in("").trusts(*signer) else application].add(signer[0])
+                trusted += count
+        if keys_of:
             self._table.info()  # refuses an unknown format, but would create a table in a pool that has none
-            rows.add_certificates(self._table, public_keys, secrets)
-        count = sum(files[signer] for signer in trusted)
-        return Renewed(count, files.total() - count, len(public_keys))
+        for application, keys in keys_of.items():
+            rows.add_certificates(table_of(self._table.whole, application), keys, secrets)
+        return Renewed(trusted, files.total() - trusted, len(set().union(*keys_of.values())))
 
     def _rows(self, keys: Sequence[str]) -> Iterator[tuple[int, _Signers]]:
         for start in range(0, len(keys), _PAGE):
@@ -73,12 +96,12 @@ class TableRenewal:
             yield from self._read(changed)
 
     def _read(self, keys: Sequence[str]) -> Iterator[tuple[int, _Signers]]:
-        artifacts = [key for key in keys if space_of(key) == ARTIFACTS]
+        artifacts = [key for key in keys if space_of(key) in _WITH_SUMMARIES]
         for key, row in zip(artifacts, self._table.get(artifacts, values=False), strict=True):
             if row is not None:
                 yield hash((key, row.version)), (rows.signer_of(row),)
         signatures = Signatures(TrustSet())
-        for key, row in self._table.scan([key for key in keys if space_of(key) != ARTIFACTS]):
+        for key, row in self._table.scan([key for key in keys if space_of(key) not in _WITH_SUMMARIES]):
             files = map(signatures.intact, records_in(row)) if len(row.value) <= _MAX_ROW else [None]
             signers = tuple(
                 (bytes.fromhex(file.signer), file.certificate) if file else None for file in files

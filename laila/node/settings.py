@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import dataclasses
 import math
-import re
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import contextmanager
@@ -22,8 +21,8 @@ from laila.net.limits import GIB, MIB, Limits, memory
 from laila.system import units
 from laila.system.files.paths import expanded, local_path
 from laila.system.host_port import ListenAddress
+from laila.system.name_rules import SHORT_NAME, SHORT_NAME_RULE
 
-_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
 _SIZE_LIMITS = ("max_body", "body_budget", "outbox")
 
 
@@ -93,8 +92,8 @@ def kind_of(value: Any) -> str:
 
 
 def checked_name(text: str, what: str) -> str:
-    if not _NAME.fullmatch(text):
-        raise BadConfig(f"{text!r} is not a valid {what}; use up to 63 letters, digits, '.', '_' and '-'")
+    if not SHORT_NAME.fullmatch(text):
+        raise BadConfig(f"{text!r} is not a valid {what}; use {SHORT_NAME_RULE}")
     return text
 
 

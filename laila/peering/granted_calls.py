@@ -40,7 +40,7 @@ LEVEL = 2
 """The first compatibility level whose nodes know named credentials."""
 _ENTRY_READS = (*versioned.WAITS, versioned.LIST)
 _ABOUT_THE_POOL = ("offer", "info", "stored_info", "time", "application_names")
-_ROW_READS = ("get", "summaries", "summary", "status_bytes", "names", "wait")
+_ROW_READS = ("get", "summaries", "summary", "status_bytes", "names", "names_from", "sized", "wait")
 
 
 def check(named: NamedCredential, call: Call, buffers: Sequence[Buffer], memory: PoolRegistry) -> None:

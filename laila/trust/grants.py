@@ -18,7 +18,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 
 from laila.errors import AccessDenied, BadConfig
-from laila.system.name_rules import check_application_name, is_application_name
+from laila.system.name_rules import APPLICATION_RULE, check_application_name, is_application_name
 
 MAX_GRANTS = 32
 """The most applications of one credential. Each adds a key to it."""
@@ -67,9 +67,7 @@ class NamedCredential:
     ) -> NamedCredential:
         """Describe a new credential, which is an offline one if it has a `generation`. Raises BadConfig."""
         if not is_application_name(name):
-            raise BadConfig(
-                f"{name[:80]!r} cannot name a credential; use up to 40 lowercase letters, digits, '-' and '_'"
-            )
+            raise BadConfig(f"{name[:80]!r} cannot name a credential; use {APPLICATION_RULE}")
         if not re.fullmatch(_POOL, pool):
             raise BadConfig(
                 f"a credential cannot name the pool {pool[:80]!r}; give that a name of letters, digits, '-' and '_'"
@@ -81,6 +79,11 @@ class NamedCredential:
         grants = [f"r={one}" for one in sorted(readable)] + [f"w={one}" for one in sorted(writable)]
         serial = f"x{os.urandom(8).hex()}" if generation is None else generation
         return parse(f"{name}.{pool}.{serial}.{expires}.{','.join(grants)}")
+
+    @classmethod
+    def for_application(cls, name: str) -> NamedCredential:
+        """Describe the offline credential that the shipped deployments give the application of this name."""
+        return cls.new(name, "cluster", write=[name], generation=1)
 
     def __str__(self) -> str:
         return f"the credential {self.name!r}"

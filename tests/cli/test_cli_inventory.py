@@ -20,6 +20,7 @@ from laila.pools import Pool
 from laila.servers.server_address import with_application
 from tests.coordination.storages import POSTGRES, S3, opened_storage, serving
 from tests.peering.support import SECRET
+from tests.support.running_nodes import Nodes
 from tests.support.waiting import wait_until
 
 NODES_OVER_POSTGRES = pytest.param("nodes over postgres", marks=POSTGRES.marks)
@@ -187,3 +188,33 @@ def test_a_node_without_these_operations_costs_only_the_hint(
     monkeypatch.delitem(table_operations.OPERATIONS, "application_names")
     assert cluster.run("ls") == (0, "", f"no entries in {cluster.address}\n")
     assert cluster.run("applications").code == 1
+
+
+@pytest.mark.real
+def test_a_credential_sees_only_its_applications(
+    nodes: Nodes, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setenv("LAILA_SECRET_FILE", str(nodes.secret_file))
+    monkeypatch.setenv("LAILA_STATE_DIR", str(tmp_path / "state"))
+    members = [nodes.node(name, "--replicas", f"store={tmp_path / name}") for name in ("n1", "n2", "n3")]
+    addresses = ",".join(node.address for node in members)
+    for node in members:
+        node.start("--pools", f"cluster=laila://{addresses}/store", "--peers", addresses)
+    cluster = Cluster(f"laila://{members[0].ready().address}/cluster", capsys)
+    for application in ("shop", "payroll", ""):
+        with cluster.connect(application) as connection:
+            connection.memorize(laila.constant(1, nickname="first")).wait()
+    credential = tmp_path / "reporting"
+    credential.touch(0o600)
+    credential.write_text(cluster.run("credential create reporting --read shop --read shpo").out)
+    option = f"--secret-file {credential}"
+    with cluster.connect("shop") as shop, shop.lock("report"):
+        (listed,) = cluster.json(f"applications {option}")["applications"]
+        assert cluster.json(f"locks {option}", "shop")["count"] == 1
+    assert (listed["name"], listed["entries"]["count"], listed["locks"]["count"]) == ("shop", 1, 1)
+    assert cluster.run(f"largest {option}", "payroll")[:2] == (1, "")
+    assert "the pool has these: shop. Name" in cluster.run(f"ls {option}", "shpo").err
+    for application in ("", "shopp"):
+        error = cluster.run(f"ls {option}", application).err
+        assert "shop" in error.replace("shopp", "")
+        assert "payroll" not in error
