@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import errno
 import itertools
 import math
 import os
@@ -196,7 +197,10 @@ class TestLoading:
     def test_a_volume_without_hard_links_gets_a_copy(
         self, store: Store, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        monkeypatch.setattr(KeptOnVolume, "_link", lambda *_: False)
+        def refuse(*values: Any, **named: Any) -> None:
+            raise PermissionError(errno.EPERM, "Operation not permitted")
+
+        monkeypatch.setattr(os, "link", refuse)
         replace(store, "one", "two")
         assert store.load("plan", version=1).texts == ["one"]
 

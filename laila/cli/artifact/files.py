@@ -12,8 +12,7 @@ from typing import Any
 
 from laila.artifacts import Artifact, Finding, TrustSet, load_maif, storing
 from laila.artifacts.contents import VALUE_TYPE
-from laila.cli import stored_artifacts
-from laila.cli.command import Command, command, group, option, trust_options
+from laila.cli.command import Command, command, option, trust_options
 from laila.cli.identity import optional_secret
 from laila.cli.output import print_result, trust_set, when
 from laila.cli.storages import values_on_disk
@@ -22,19 +21,6 @@ from laila.servers.store_argument import StoreArgument
 from laila.stores.shared.certificate_file import CertificateFile
 from laila.system.display.formatting import plain, quantity, size, table
 
-_ABOUT = """\
-Manage the artifacts in a store, which --store or LAILA_STORE names, or inspect a MAIF 2.1 file.
-
-For show, verify and log, a file passes if it is intact, and its signer is trusted: by --trust or
---secret-file, or else by the secret in LAILA_SECRET_FILE or /run/secrets/laila_secret. Without any of
-these, or with --any-signer, its signature must only match the key embedded in it.
-
-exit codes: 0 good; 1 bad (damaged, unsigned, signed by an untrusted key, missing); 2 invalid arguments."""
-
-_STORE_EXAMPLES = """\
-examples:
-  laila artifact ls --store laila://laila:7400/cluster/shop
-  laila artifact get report report.maif --version 3"""
 _EXAMPLES = """\
 examples:
   laila artifact show report.maif
@@ -193,14 +179,8 @@ def _log(artifact: Artifact, intact: bool, verdict: str) -> View:
     return {"provenance": entries, "versions": fields}, "", lines
 
 
-_ACTIONS = (
+ACTIONS = (
     _action("show", "show an artifact's owner, signer and items", _show),
     _action("verify", "verify the whole file, and print each problem with its location", _verify),
     _action("log", "show an artifact's signed provenance and version history", _log),
-)
-GROUP = group(
-    "artifact",
-    _ABOUT,
-    _STORE_EXAMPLES + _EXAMPLES.removeprefix("examples:"),
-    (*stored_artifacts.ACTIONS, *_ACTIONS),
 )
