@@ -80,7 +80,10 @@ _GROUPS = {
         "largest": ("laila.cli.inventory.largest", "list the largest things of an application"),
         "locks": ("laila.cli.inventory.locks", "list the held locks, with holders and waiters"),
         "lock": ("laila.cli.lock.lock", "run one active copy of a program, or show who holds a lock"),
-        "artifact": ("laila.cli.artifact.GROUP", "show, verify and trace a signed artifact"),
+        "artifact": (
+            "laila.cli.artifact.GROUP",
+            "list, get, put and revert stored artifacts, or verify a file",
+        ),
         "agents": ("laila.cli.agents.agents", "list or clean up an application's agents and tasks"),
         "task": ("laila.cli.agents.TASK_GROUP", "remove a task, or run it again"),
         "results": ("laila.cli.agents.results", "list or print the results of tasks"),
