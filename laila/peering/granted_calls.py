@@ -38,8 +38,10 @@ from laila.trust.grants import COMMON_SPACES, NamedCredential
 
 LEVEL = 2
 """The first compatibility level whose nodes know named credentials."""
+LISTS_APPLICATIONS = ("application_names", "entry_owners")
+"""The operations on a table whose answers must pass `visible_applications`."""
 _ENTRY_READS = (*versioned.WAITS, versioned.LIST)
-_ABOUT_THE_POOL = ("offer", "info", "stored_info", "time", "application_names")
+_ABOUT_THE_POOL = ("offer", "info", "stored_info", "time", *LISTS_APPLICATIONS)
 _ROW_READS = ("get", "summaries", "summary", "status_bytes", "names", "names_from", "sized", "wait")
 
 
@@ -89,7 +91,7 @@ def with_marked_locks(named: NamedCredential, request: TableRequest) -> TableReq
 
 
 def visible_applications(named: NamedCredential, answer: ServiceAnswer) -> ServiceAnswer:
-    """Reduce the answer to "application_names" to those that are granted."""
+    """Reduce a list of applications to those that are granted."""
     return ServiceAnswer(
         {"result": [name for name in answer.fields["result"] if name in named.applications]}, ()
     )

@@ -12,8 +12,10 @@ from typing import Any
 
 import pytest
 
-from laila import ReplicatedPool, connect, constant
-from laila.errors import LailaError, QuorumLost, UpgradeRequired
+from laila import Policy, ReplicatedPool, connect, constant
+from laila.errors import AuthenticationFailed, LailaError, QuorumLost, UpgradeRequired
+from laila.trust.authorities import credential
+from laila.trust.grants import NamedCredential
 from laila.version import LEVEL, VERSION, full_version
 from tests.compatibility import next_release
 from tests.compatibility.next_release import NEXT_VERSION
@@ -153,9 +155,9 @@ def test_no_call_fails_during_an_upgrade_a_rollback_and_its_finish(nodes: Nodes,
     run_drill(Processes(nodes), tmp_path)
 
 
-@pytest.mark.thorough
-def test_no_call_fails_during_an_upgrade_from_the_previous_release(nodes: Nodes, tmp_path: Path) -> None:
-    previous = tmp_path / "previous"
+def previous_release(folder: Path) -> tuple[Path, tuple[str, ...]]:
+    """Extract the last release, and return its directory and its command."""
+    previous = folder / "previous"
     previous.mkdir()
     extract = (
         f'source tools/lib/releases.sh; git archive "$(previous_commit {VERSION})" laila | tar -x -C "$0"'
@@ -163,7 +165,29 @@ def test_no_call_fails_during_an_upgrade_from_the_previous_release(nodes: Nodes,
     subprocess.run(
         ["bash", "-eo", "pipefail", "-c", extract, previous], cwd=Path(__file__).parents[2], check=True
     )
-    old_program = ("env", f"PYTHONPATH={previous}", sys.executable, "-P", "-m", "laila.cli.main")
+    return previous, ("env", f"PYTHONPATH={previous}", sys.executable, "-P", "-m", "laila.cli.main")
+
+
+@pytest.mark.thorough
+def test_a_node_of_the_previous_release_refuses_a_named_credential(nodes: Nodes, tmp_path: Path) -> None:
+    *new, old = cluster = configure(nodes)
+    old.program = previous_release(tmp_path)[1]
+    old.fresh = True
+    start(cluster)
+    reader = credential(nodes.secret, NamedCredential.new("reader", "alpha", ["shop"], generation=1))
+    with Policy() as program:
+        with pytest.raises(AuthenticationFailed, match="does not know named credentials such as 'reader'"):
+            program.add_peer(old.address, reader)
+        relay = program.peers[program.add_peer(new[0].address, reader)]
+        with pytest.raises(UpgradeRequired, match=r"runs laila 0\.1\.0"):
+            relay.at(old.name).keys(pool="alpha/shop").wait()
+        assert relay.at(new[1].name).keys(pool="alpha/shop").data == []
+    assert old.name in new[0].links()
+
+
+@pytest.mark.thorough
+def test_no_call_fails_during_an_upgrade_from_the_previous_release(nodes: Nodes, tmp_path: Path) -> None:
+    previous, old_program = previous_release(tmp_path)
     cluster = configure(nodes)
 
     def start_with(node: Running, program: tuple[str, ...]) -> Running:
