@@ -75,7 +75,7 @@ services:
     # The check in laila's image is for nodes, and Compose 2 fails `up --wait` if it is disabled. Omit it for your image.
     healthcheck: {test: ["CMD", "true"], interval: 5s}
     networks: [peers, default] # `default` is for published ports, your other services and the internet
-    secrets: [{source: laila_write_credential, target: laila_secret}] # or laila_read_credential
+    secrets: [{source: laila_app_credential, target: laila_secret}] # it may use only the application `app`
     security_opt: ["no-new-privileges:true"]
     environment:
       LAILA_STORE: laila://node1:7400,node2:7400,node3:7400/cluster/app # for laila.connect()
@@ -91,7 +91,10 @@ secrets:
     file: ${LAILA_HOST_SECRETS_DIR:-.}/secret.txt
   laila_server:
     file: ${LAILA_SERVER_FILE:-./server.txt}
-  # `laila secret rotate --compose` finds these two by their names.
+  # `laila secret rotate --compose` rewrites each NAME-credential.txt here. Add one for each further application.
+  laila_app_credential: # from `laila credential create app --write app --offline`
+    file: ${LAILA_HOST_SECRETS_DIR:-.}/app-credential.txt
+  # These two are for all pools and applications, and only a rotation revokes them.
   laila_write_credential:
     file: ${LAILA_HOST_SECRETS_DIR:-.}/write-credential.txt
   laila_read_credential:

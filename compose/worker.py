@@ -3,8 +3,8 @@
 Run any number of copies, with workers.yaml or k8s/examples/workers.yaml. If one dies, another repeats its task. Each
 exits with status 0 once all tasks have a result. They read these variables:
 
-    LAILA_STORE         laila://HOST:PORT/cluster, postgresql://…, s3://…, or a shared directory
-    LAILA_SECRET_FILE   the file with the cluster's read-write credential
+    LAILA_STORE         laila://HOST:PORT/cluster/APPLICATION, postgresql://…, s3://…, or a shared directory
+    LAILA_SECRET_FILE   the file with a credential that may write there
     TASKS               the number of tasks (100)
     EXPIRY              the seconds after which a silent worker's task is taken over (30)
 """

@@ -25,8 +25,16 @@ secret:
   # A Secret of your own, with the keys `secret` and `also-accept` (empty except during a rotation). By default,
   # `helm install` generates NAME-secret, which no upgrade, rollback or uninstall touches.
   # `helm template` and Argo CD never generate one.
-  # Each install and upgrade derives NAME-read-credential and NAME-write-credential from it, for applications.
+  # Each install and upgrade derives the credentials from it: those below, and NAME-read-credential and
+  # NAME-write-credential, which are for all pools and applications.
   existingSecret: ""
+
+# Each of these becomes the Secret NAME-KEY-credential, and may `read` or `write` only the listed applications of the
+# pool `cluster`. Changing or removing one here does not end the old one; `laila credential revoke` does. To replace a
+# revoked one, raise its `generation`, which begins at 1. The topology shared-volume has none.
+credentials:
+  app: {write: [app]}
+  # reporting: {read: [app], write: [reports], generation: 2}
 
 # The nodes' environment (docs/operate/node.md). These variables take precedence over those that the chart sets.
 # Each value is a string or {valueFrom: …}, so quote numbers and words like yes. LAILA_GRACE is a number of seconds.

@@ -16,16 +16,15 @@ from laila.errors import BadConfig, WeakSecret
 from laila.lab.drivers.compose import file as compose_file
 from laila.lab.drivers.compose.file import Table
 from laila.lab.topology import ComposeSpec
+from laila.promises.credentials import command_for, flaw_of, holder_by_name, refusal_of
 from laila.promises.inventory import FileReview
 from laila.system.files.text_files import decode
-from laila.trust.authorities import credential
 from laila.trust.keyring import Role, role_of
-from laila.trust.secret import check_secret
+from laila.trust.secret import CREDENTIAL_PREFIXES, check_secret, named_in
 
-CREDENTIALS = {"laila_write_credential": Role.WRITE, "laila_read_credential": Role.READ}
-"""The secrets of a project that hold the credentials of its applications."""
 _GENERATED_FOLDER = "laila-cluster"
 """Where `laila init` puts the secret and the credentials."""
+_GENERATED_FILES = ("secret.txt", *(f"{name}-credential.txt" for name in ("read", "write", "app", "tickets")))
 _IMAGE_USER = "10001:0"
 _MAX_FILE_BYTES = 1 << 16
 _HOST = re.compile(
@@ -69,6 +68,7 @@ def review(spec: ComposeSpec, nodes: Collection[str], secret_name: str) -> FileR
     if flaw := _flaw_of(secrets):
         return replace(found, secret_problem=f"no node accepts the secret in {where}: {flaw}")
     problem = problem or next(_wrong_credentials(definitions, secrets, where), "")
+    problem = problem or next(_ungranted_addresses(table, definitions), "")
     return replace(found, application_problem=problem or next(_unreadable_credentials(everything), ""))
 
 
@@ -94,7 +94,7 @@ def _unavailable_secrets(table: Table, definitions: Table, secret_name: str) -> 
     for service, settings in table["services"].items():
         for name in (reference["source"] for reference in settings.get("secrets") or ()):
             definition = definitions[name]
-            is_ours = name == secret_name or name in CREDENTIALS
+            is_ours = name == secret_name or holder_by_name(name) is not None
             if "environment" in definition and "content" not in definition:
                 problem = f"the variable {definition['environment']} is not set"
             elif "file" in definition and (flaw := _flaw_of_file(Path(definition["file"]), is_ours)):
@@ -116,12 +116,12 @@ def _flaw_of_file(file: Path, is_ours: bool) -> str:
 
 def _remedy(name: str, definitions: Table, secret_name: str) -> str:
     file = Path(definitions[name].get("file", ""))
-    if file.parent.name == _GENERATED_FOLDER:
+    if file.parent.name == _GENERATED_FOLDER and file.name in _GENERATED_FILES:
         return "; in a new clone, `laila init` creates it"
     if name == secret_name:
         return "; `laila secret new` prints one"
-    if name in CREDENTIALS:
-        return f"; `laila secret credential {CREDENTIALS[name].name.lower()}` prints it"
+    if holder := holder_by_name(name):
+        return f"; `{command_for(holder)}` prints it"
     return ""
 
 
@@ -152,15 +152,29 @@ def _flaw_of(secrets: list[str]) -> str:
 
 def _wrong_credentials(definitions: Table, secrets: list[str], secret_file: str) -> Iterator[str]:
     """Describe the credentials that exist, but that the nodes would not take for what their names say."""
-    for name, role in CREDENTIALS.items():
-        with suppress(KeyError, OSError):  # an operator creates them only for an application
-            if _lines(definitions[name])[:1] not in [[credential(secret, role)] for secret in secrets]:
-                kind = role.name.lower()
-                where = _where(definitions[name])
-                yield (
-                    f"{where} is not the {kind} credential of the nodes' secret; make it again with "
-                    f"`laila secret credential {kind} --secret-file {secret_file}`"
-                )
+    for name, definition in definitions.items():
+        line = _first_line(definition)
+        if line is not None and (flaw := flaw_of(name, line, secrets, secret_file)):
+            yield f"{_where(definition)} {flaw}"
+
+
+def _ungranted_addresses(table: Table, definitions: Table) -> Iterator[str]:
+    """Describe the services whose named credential does not allow their address."""
+    for name, service in table["services"].items():
+        lines = [_first_line(definitions[secret["source"]]) or "" for secret in service.get("secrets") or ()]
+        named = [one for line in lines if (one := named_in(line))]
+        has_wider = any(line.startswith(CREDENTIAL_PREFIXES) and not named_in(line) for line in lines)
+        address = (service.get("environment") or {}).get("LAILA_STORE") or ""
+        if not has_wider and (refusal := refusal_of(named, address)):
+            yield f"in the service {name}, {refusal}"
+
+
+def _first_line(definition: Table) -> str | None:
+    """Return None if the secret cannot be read. An operator creates a credential only for an application."""
+    try:
+        return next(iter(_lines(definition)), "")
+    except OSError:
+        return None
 
 
 def _unreadable_credentials(table: Table) -> Iterator[str]:
@@ -169,7 +183,7 @@ def _unreadable_credentials(table: Table) -> Iterator[str]:
         default = _IMAGE_USER if "laila-node" in service.get("image", "") else ""
         uid, _, gid = str(service.get("user") or default).partition(":")
         sources = [
-            secret["source"] for secret in service.get("secrets") or () if secret["source"] in CREDENTIALS
+            secret["source"] for secret in service.get("secrets") or () if holder_by_name(secret["source"])
         ]
         for source in sources if uid.isdecimal() and int(uid) else ():
             with suppress(KeyError, OSError):
@@ -194,7 +208,7 @@ def _review_networks(table: Table, nodes: Collection[str], active: Collection[st
     has_other_way = any(services[node].get("ports") or services[node].get("network_mode") for node in nodes)
     distant = ""
     for name, service in services.items():
-        is_application = any(secret["source"] in CREDENTIALS for secret in service.get("secrets") or ())
+        is_application = any(holder_by_name(secret["source"]) for secret in service.get("secrets") or ())
         if is_application and networks.isdisjoint(service.get("networks") or ()):
             distant = f"the service {name} shares no network with the nodes"
             if name in active and not has_other_way and not service.get("network_mode"):

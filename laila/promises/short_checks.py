@@ -9,17 +9,15 @@ not the way in which it is deployed.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import ClassVar
 
-from laila.errors import BadConfig, LailaError
+from laila.errors import BadConfig
 from laila.lab.report.result import Promise
 from laila.lab.run.steps import Step
 from laila.lab.run.system import Defaults
 from laila.lab.topology import KubernetesSpec, Topology, VolumeSpec
-from laila.promises import steps
-from laila.promises.compose_review import CREDENTIALS
+from laila.promises import credentials, steps
 from laila.promises.inventory import Inventory, Surroundings, with_aligned_volumes
 from laila.promises.nodes import (
     SECRET_FILE,
@@ -35,7 +33,6 @@ from laila.promises.stand_ins import hooks_on, replica_storage, volume_storage
 from laila.promises.system import DETECTION_MARGIN, LailaSystem
 from laila.promises.thresholds import SHORT, LailaThresholds
 from laila.promises.verdicts import undecided_promises
-from laila.trust.authorities import credential
 
 SHORT_DEAD_AFTER = 2.0
 """Seconds of silence after which a node of the main job gives up a link."""
@@ -146,16 +143,7 @@ class DeploymentSystem(PromisesSystem):
         """
         if self.secret_name not in secrets:
             return {}
-        secret = token("main")
-        new = {name: credential(secret, role) for name, role in CREDENTIALS.items() if name in secrets}
-        new[self.secret_name] = secret
-        replacements = {secrets[name]: content for name, content in new.items() if secrets[name]}
-        with suppress(LailaError):  # `compose_review` says what is wrong with the real secret
-            real = secrets[self.secret_name]
-            replacements |= {
-                credential(real, role): credential(secret, role) for role in CREDENTIALS.values()
-            }
-        return {name: replacements[line] for name, line in secrets.items() if line in replacements} | new
+        return credentials.stand_ins(secrets, self.secret_name, token("main"))
 
     def preconditions(self, topology: Topology) -> Sequence[Step]:
         chosen = []

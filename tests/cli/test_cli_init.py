@@ -21,9 +21,13 @@ from laila.lab.run import topology_file
 from laila.promises import topologies
 from laila.system.files.shipped import COMPOSE
 from laila.trust.authorities import credential
+from laila.trust.grants import NamedCredential
 from laila.trust.keyring import Role
 
-SECRETS = [f"laila-cluster/{name}.txt" for name in ("secret", "read-credential", "write-credential")]
+SECRETS = [
+    "laila-cluster/secret.txt",
+    *(f"laila-cluster/{name}-credential.txt" for name in ("read", "write", "app", "tickets")),
+]
 
 
 def contents(directory: Path) -> dict[str, bytes]:
@@ -58,8 +62,11 @@ def test_only_the_owner_and_containers_can_read_the_secrets(tmp_path: Path) -> N
         main(["init", str(tmp_path)])
     finally:
         os.umask(umask)
-    secret, read, write = ((tmp_path / name).read_text().strip() for name in SECRETS)
+    secret, read, write, _, tickets = ((tmp_path / name).read_text().strip() for name in SECRETS)
     assert (read, write) == (credential(secret, Role.READ), credential(secret, Role.WRITE))
+    assert tickets == credential(
+        secret, NamedCredential.new("tickets", "cluster", write=["tickets"], generation=1)
+    )
     assert {stat.S_IMODE((tmp_path / name).stat().st_mode) for name in (*SECRETS, "tickets.py")} == {0o644}
     (tmp_path / "laila-cluster").chmod(0o755)  # as in a clone
     (tmp_path / SECRETS[1]).unlink()
@@ -274,6 +281,6 @@ def test_git_ignores_exactly_the_secrets_and_the_ci_jobs_match_their_schema(tmp_
     (tmp_path / "a/laila-cluster/laila.whl").touch()
     output("git", "init")
     ignored = output("git", "ls-files", "--others", "--ignored", "--exclude-per-directory=.gitignore")
-    assert set(ignored.split()) == {f"{folder}/{name}" for folder in "ab" for name in SECRETS}
+    assert set(ignored.split()) == {f"a/{name}" for name in SECRETS} | {f"b/{name}" for name in SECRETS[:3]}
     jobs = [tmp_path / folder / ".github/workflows/laila.yml" for folder in "ab"]
     output(sys.executable, "-m", "check_jsonschema", "--builtin-schema", "vendor.github-workflows", *jobs)

@@ -124,7 +124,8 @@ def test_stateless_nodes_get_their_server_from_a_secret(
 @pytest.mark.parametrize("name", ["replicated", "shared-volume", "stateless"])
 def test_an_application_gets_only_a_credential(name: str, secret: Path) -> None:
     config = json.loads(Project(name, secret).run("--profile", "app", "config", "--format", "json").stdout)
-    assert [one["source"] for one in config["services"]["app"]["secrets"]] == ["laila_write_credential"]
+    credential = "laila_write_credential" if name == "shared-volume" else "laila_app_credential"
+    assert [one["source"] for one in config["services"]["app"]["secrets"]] == [credential]
 
 
 @pytest.mark.smoke

@@ -128,7 +128,7 @@ def test_workers_repeat_a_task_only_after_it_was_cleaned_up(operator: Operator) 
     worker = json.loads(operator.run("docker compose config --format json"))["services"]["worker"]
     assert not worker["healthcheck"].get("disable"), "Compose 2 would fail `up --wait`"
     operator.run("TASKS=2 docker compose up --scale worker=2 worker")
-    clean_up = "docker compose run --rm -T app agents --store laila://node1:7400/cluster --remove finished"
+    clean_up = "docker compose run --rm -T app agents --remove finished"
     assert "finished tasks spared: 2" in operator.run(clean_up)
     operator.run(f"{clean_up} --older-than 0")
     assert operator.run("TASKS=1 docker compose run --rm -T worker").splitlines() == [
@@ -147,7 +147,11 @@ def test_eight_workers_finish_although_one_is_killed_and_one_is_stopped(
         address = new_pool_at(request.getfixturevalue("postgres_for_containers"))
         operator.run(f"echo '{address}' >compose/server.txt && chmod 644 compose/server.txt")
     elif file == "shared-volume":
-        operator.run("export STORAGE=/mnt/shared/jobs")
+        operator.run(
+            ".venv/bin/laila secret credential write --secret-file compose/secret.txt >compose/write-credential.txt; "
+            "chmod 644 compose/write-credential.txt"
+        )
+        operator.run("export STORAGE=/mnt/shared/jobs CREDENTIAL=write")
     operator.follow("Run workers")
     for number, command in enumerate(("kill", "stop --timeout 60"), 1):
         worker = f"{operator.name}-worker-{number}"
@@ -199,7 +203,7 @@ def test_a_copy_of_app_publishes_its_port_and_builds_nothing(operator: Operator,
     config["services"]["web"] = config["services"]["app"] | own
     del config["services"]["web"]["profiles"]
     path.write_text(yaml.safe_dump(config))
-    operator.run(f"export COMPOSE_FILE=compose/{file}.yaml; touch compose/write-credential.txt")
+    operator.run(f"export COMPOSE_FILE=compose/{file}.yaml; touch compose/app-credential.txt")
     web = json.loads(operator.run("docker compose config --format json"))["services"]["web"]
     assert "build" not in web
     assert not web["healthcheck"].get("disable"), "Compose 2 would fail `up --wait`"

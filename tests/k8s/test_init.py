@@ -25,7 +25,7 @@ def test_the_project_is_tested_broken_and_deployed(tmp_path: Path) -> None:
         files = "secret=laila-cluster/secret.txt, also-accept=laila-cluster/secret.txt"
         leak = f"secretGenerator: [{{name: copy, files: [{files}]}}]"
         shell.run(f"cp -a project leaky; cd leaky; echo '{leak}' >>kustomization.yaml")
-        shell.run("cd leaky; sed -i 's/secretName: laila-write-credential/secretName: copy/' tickets.yaml")
+        shell.run("cd leaky; sed -i 's/secretName: laila-tickets-credential/secretName: copy/' tickets.yaml")
         assert "can read the cluster's secret" in shell.run(
             "cd leaky; laila lab check lab.toml >&2", fails=True
         )

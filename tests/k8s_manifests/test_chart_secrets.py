@@ -10,10 +10,12 @@ from rendering import Thing, template
 
 from laila.cli.secret.rotation import successor
 from laila.trust.authorities import credential
+from laila.trust.grants import NamedCredential
 from laila.trust.keyring import Role
 from laila.trust.secret import new_secret
 
 pytestmark = [pytest.mark.real, pytest.mark.parametrize("major", [3, 4])]
+APP = NamedCredential.for_application("app")
 
 
 def data(own: str, *others: str) -> dict[str, str]:
@@ -21,10 +23,10 @@ def data(own: str, *others: str) -> dict[str, str]:
     return {key: base64.b64encode(text.encode()).decode() for key, text in texts.items()}
 
 
-def credentials(*secrets: str) -> dict[str, dict[str, str]]:
+def credentials(*secrets: str, named=(APP,)) -> dict[str, dict[str, str]]:
     return {
-        f"laila-{role.name.lower()}-credential": data(*(credential(secret, role) for secret in secrets))
-        for role in (Role.READ, Role.WRITE)
+        f"laila-{holder.name.lower()}-credential": data(*(credential(secret, holder) for secret in secrets))
+        for holder in (Role.READ, Role.WRITE, *named)
     }
 
 
@@ -52,6 +54,15 @@ def test_the_credentials_follow_an_existing_secret(api_server: ApiServer, major:
     secrets = [old := new_secret(), successor(old), *(new_secret() for _ in range(8))]
     api_server.secrets = {"mine": data(f"{old}\n", *secrets[1:]), **credentials(new_secret())}
     assert rendered(api_server, major, values) == credentials(*secrets)
+
+
+def test_named_credentials_are_those_of_the_library(api_server: ApiServer, major: int) -> None:
+    api_server.secrets = {"laila-secret": data(secret := new_secret())}
+    grants = {"read": ["shop", "reports", "a_b", "shop"], "write": ["reports", "42"], "generation": 2_000_000}
+    reporting = NamedCredential.new("reporting", "cluster", **grants)
+    values = {"credentials": {"app": None, "reporting": grants}}
+    assert rendered(api_server, major, values) == credentials(secret, named=[reporting])
+    assert rendered(api_server, major, {"topology": "shared-volume"}) == credentials(secret, named=[])
 
 
 def test_helm_template_can_be_applied_again(major: int) -> None:

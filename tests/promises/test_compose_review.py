@@ -15,6 +15,7 @@ from laila.lab.topology import ComposeSpec
 from laila.promises import compose_review
 from laila.promises.inventory import FileReview
 from laila.trust.authorities import credential
+from laila.trust.grants import NamedCredential
 from laila.trust.keyring import Role
 
 SECRET = laila.new_secret()
@@ -92,6 +93,30 @@ def test_a_secret_from_a_variable_is_judged_by_its_value(
 def test_the_write_credential(table: Table, tmp_path: Path, secret: str, role: Role, is_right: bool) -> None:
     (tmp_path / "write.txt").write_text(credential(secret, role))
     assert (review() == FileReview()) == is_right
+
+
+@pytest.mark.parametrize(
+    ("secret", "options", "problem"),
+    [
+        (SECRET, {"write": ["shop"]}, ""),
+        (
+            SECRET,
+            {"write": ["blog"]},
+            "in the service app, the credential 'mine' may not use laila://node1:7400/cluster/shop",
+        ),
+        (SECRET, {"write": ["shop"], "expires": 1}, "has expired"),
+        (laila.new_secret(), {"write": ["shop"]}, "`laila credential show mine --secret-file "),
+    ],
+    ids=["right", "another application", "expired", "stale"],
+)
+def test_a_named_credential(table, tmp_path, secret, options, problem):
+    file = tmp_path / "mine.txt"
+    file.write_text(credential(secret, NamedCredential.new("mine", "cluster", **options)))
+    table["secrets"]["mine"] = {"file": str(file)}
+    table["services"]["app"]["secrets"] = [{"source": "mine"}]
+    table["services"]["app"]["environment"] = {"LAILA_STORE": "laila://node1:7400/cluster/shop"}
+    assert problem in review().application_problem
+    assert bool(problem) == bool(review().application_problem)
 
 
 @pytest.mark.parametrize("name", ["secret.txt", "write.txt"])

@@ -25,6 +25,7 @@ from laila.promises.services import is_node, node_services, node_workloads
 from laila.promises.system import offered_workloads
 from laila.testing import Lab
 from laila.trust.authorities import credential
+from laila.trust.grants import NamedCredential
 from laila.trust.keyring import Role
 
 BARE = Inventory("", {"peers": 7400, "status": 7480}, 6.0, (), (), {}, {})
@@ -223,6 +224,21 @@ def test_a_credential_is_replaced_under_any_name() -> None:
     assert laila_system(surveyed()).compose_secrets(missing, lambda name: new) == {
         "laila_secret": new,
         "laila_write_credential": credential(new, Role.WRITE),
+    }
+
+
+def test_a_named_credential_keeps_its_grants_in_the_copy() -> None:
+    real = laila.new_secret()
+    new = laila.new_secret()
+    grants = {"read": ["shop"], "write": ["reports"]}
+    reporting = credential(real, NamedCredential.new("reporting", "cluster", **grants))
+    secrets = {"laila_secret": real, "/srv/reporting.txt": reporting, "laila_app_credential": ""}
+    assert laila_system(surveyed()).compose_secrets(secrets, lambda name: new) == {
+        "laila_secret": new,
+        "/srv/reporting.txt": credential(
+            new, NamedCredential.new("reporting", "cluster", **grants, generation=1)
+        ),
+        "laila_app_credential": credential(new, NamedCredential.for_application("app")),
     }
 
 

@@ -5,11 +5,46 @@ no function for HMAC or for public keys. All keys are passed in hex.
 {{- define "laila.credential" -}}
 {{- $key := include "laila.hmac" (list (printf "%x" "laila peering authority, version 1") .secret) -}}
 {{- $seeds := dict -}}
-{{- range list "ed25519" "write" "read" -}}
+{{- range list "ed25519" "write" "read" "named" -}}
   {{- $_ := include "laila.hmac" (list $key (printf "%s seed\x01" .)) | set $seeds . -}}
 {{- end -}}
-{{- $node := include "laila.publicKey" $seeds.ed25519 -}}
-laila-{{ .role }}.{{ $node }}.{{ include "laila.publicKey" $seeds.write }}.{{ get $seeds .role }}
+{{- $public := print (include "laila.publicKey" $seeds.ed25519) "." (include "laila.publicKey" $seeds.write) -}}
+{{- if has .name (list "read" "write") -}}
+  laila-{{ .name }}.{{ $public }}.{{ get $seeds .name }}
+{{- else -}}
+  {{- $writable := .grants.write | default list | uniq | sortAlpha -}}
+  {{- $grants := list -}}
+  {{- $keys := list -}}
+  {{- range .grants.read | default list | uniq | sortAlpha -}}
+    {{- if not (has . $writable) -}}
+      {{- $grants = append $grants (print "r=" .) -}}
+      {{- $keys = include "laila.hmac" (list $seeds.write (print "application " .)) | include "laila.publicKey" | append $keys -}}
+    {{- end -}}
+  {{- end -}}
+  {{- range $writable -}}
+    {{- $grants = append $grants (print "w=" .) -}}
+    {{- $keys = include "laila.hmac" (list $seeds.write (print "application " .)) | append $keys -}}
+  {{- end -}}
+  {{- $text := printf "%s.cluster.%d.0.%s" .name (.grants.generation | default 1 | int) (join "," $grants) -}}
+  {{- $own := include "laila.hmac" (list $key (printf "credential %s\x01" $text)) -}}
+  laila-named.{{ $text }}.{{ $public }}.{{ $seeds.named }}.{{ $own }}.{{ join "." $keys }}
+{{- end -}}
+{{- end }}
+
+{{/* The named credentials of this release, as YAML. */}}
+{{- define "laila.namedCredentials" -}}
+{{- $named := dict -}}
+{{- range $name, $grants := ternary dict (.Values.credentials | default dict) (eq .Values.topology "shared-volume") -}}
+  {{- if kindIs "map" $grants -}}
+    {{- if not (or $grants.read $grants.write) -}}
+      {{- include "laila.refuse" (list
+        (printf "The credential %s may do nothing." $name)
+        "List applications in its `read` or `write`, or set it to null.") -}}
+    {{- end -}}
+    {{- $_ := set $named $name $grants -}}
+  {{- end -}}
+{{- end -}}
+{{- toYaml $named -}}
 {{- end }}
 
 {{/* HMAC-SHA256 (RFC 2104) of a list: a key of at most 64 bytes, and a message. */}}

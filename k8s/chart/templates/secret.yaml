@@ -8,6 +8,7 @@ The credentials are hooks too. They are derived from the secret in the cluster, 
 {{- $name := include "laila.secretName" . -}}
 {{- $namespace := .Release.Namespace -}}
 {{- $connected := include "laila.connected" . -}}
+{{- $named := include "laila.namedCredentials" . | fromYaml -}}
 {{- $data := (lookup "v1" "Secret" $namespace $name).data -}}
 {{- if and $connected (not .Values.secret.existingSecret) (not (lookup "v1" "Secret" $namespace $name)) -}}
 {{- $claim := printf "state-%s-0" (include "laila.fullname" .) -}}
@@ -35,13 +36,13 @@ data:
 {{- end }}
 {{- if and $data $data.secret }}
 {{- $secrets := regexFindAll "\\S+" (print (b64dec $data.secret) "\n" (get $data "also-accept" | b64dec)) -1 }}
-{{- range $role := list "read" "write" }}
+{{- range $holder, $grants := merge (dict "read" dict "write" dict) $named }}
 {{- $lines := list }}
 {{- range $secrets }}
-  {{- $lines = include "laila.credential" (dict "secret" . "role" $role) | append $lines }}
+  {{- $lines = include "laila.credential" (dict "secret" . "name" $holder "grants" $grants) | append $lines }}
 {{- end }}
 {{- $wanted := dict "secret" (first $lines | b64enc) "also-accept" (rest $lines | join "\n" | b64enc) }}
-{{- $credential := printf "%s-%s-credential" (include "laila.fullname" $) $role }}
+{{- $credential := printf "%s-%s-credential" (include "laila.fullname" $) $holder }}
 {{- if not (deepEqual $wanted (lookup "v1" "Secret" $namespace $credential).data) }}
 ---
 apiVersion: v1
@@ -49,6 +50,7 @@ kind: Secret
 metadata:
   name: {{ $credential }}
   {{- include "laila.metadata" $ | nindent 2 }}
+    laila.credential-of: {{ include "laila.fullname" $ | quote }} # by this, `laila secret rotate` finds it
   annotations:
     helm.sh/hook: pre-install,pre-upgrade
 data:

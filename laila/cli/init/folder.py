@@ -7,11 +7,11 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from laila.cli.init.ignore_files import require_untracked
-from laila.cli.init.project import CLUSTER, CREDENTIALS, SECRET, has_content
+from laila.cli.init.project import CLUSTER, SECRET, credentials, has_content
 from laila.errors import BadConfig
 from laila.system.files import durable_files
 from laila.trust import authorities
-from laila.trust.keyring import ReloadingKeyring, Role
+from laila.trust.keyring import ReloadingKeyring
 from laila.trust.secret import new_secret
 
 
@@ -40,10 +40,11 @@ def write_secrets(directory: Path) -> list[str]:
     """Create the secret and the credentials if they are missing, and return their names. Raises BadConfig."""
     # A container reads a mounted file as its own user, so only the folder can keep other users out.
     (directory / CLUSTER).chmod(0o700)
-    missing = [name for name in (SECRET, *CREDENTIALS.values()) if not os.path.lexists(directory / name)]
+    holders = credentials(directory)
+    missing = [name for name in (SECRET, *holders) if not os.path.lexists(directory / name)]
     if not missing:
         return []
-    if SECRET in missing and len(missing) <= len(CREDENTIALS):
+    if SECRET in missing and len(missing) <= len(holders):
         raise BadConfig(
             f"{directory / SECRET} is missing, and a new secret would not match the credentials beside it; "
             "restore it, or delete those too"
@@ -56,9 +57,9 @@ def write_secrets(directory: Path) -> list[str]:
     if SECRET in missing:
         _create(directory / SECRET, f"{new_secret()}\n".encode())
     secrets = ReloadingKeyring([directory / SECRET]).secrets
-    for role, name in CREDENTIALS.items():
+    for name, holder in holders.items():
         if name in missing:
-            lines = [f"{authorities.credential(secret, Role[role.upper()])}\n" for secret in secrets]
+            lines = [f"{authorities.credential(secret, holder)}\n" for secret in secrets]
             _create(directory / name, "".join(lines).encode())
     return missing
 

@@ -15,6 +15,9 @@ from laila.errors import BadConfig
 from laila.lab.topology.image_recipe import TAG
 from laila.system.files import shipped
 from laila.system.files.text_files import decode
+from laila.trust.authorities import Holder
+from laila.trust.grants import NamedCredential
+from laila.trust.keyring import Role
 
 CLUSTER = "laila-cluster"
 """The folder of the nodes, their secret and the credentials."""
@@ -23,7 +26,9 @@ WHEEL = f"{CLUSTER}/{installation.WHEEL_NAME}"
 WORKFLOW = ".github/workflows/laila.yml"
 EXAMPLE_TEST = "test_tickets.py"
 SECRET = f"{CLUSTER}/secret.txt"
-CREDENTIALS = {role: f"{CLUSTER}/{role}-credential.txt" for role in ("read", "write")}
+EXAMPLE = "tickets"
+"""The name of the example's application and of its credential."""
+NODES_FILE = f"{CLUSTER}/compose.yaml"
 ADDED_COMPOSE_FILE = "compose.laila.yaml"
 """The compose file that adds laila to the user's."""
 EXAMPLE_COMPOSE_FILE = "compose.tickets.yaml"
@@ -84,6 +89,17 @@ def platform_of(directory: Path) -> Platform | None:
     if not (directory / IGNORE_FILE).exists():
         return None
     return KUBERNETES if (directory / CHART_COPY).exists() else COMPOSE
+
+
+def credentials(directory: Path) -> dict[str, Holder]:
+    """Return the files of the credentials that `laila init` has given a project, and whom each is for."""
+    holders: dict[str, Holder] = {"read": Role.READ, "write": Role.WRITE}
+    nodes = directory / NODES_FILE
+    text = decode(nodes.read_bytes(), "replace") if nodes.is_file() else ""
+    for name in ("app", EXAMPLE):
+        if f"/{name}-credential.txt" in text:
+            holders[name] = NamedCredential.for_application(name)
+    return {f"{CLUSTER}/{name}-credential.txt": holder for name, holder in holders.items()}
 
 
 def files(directory: Path, platform: Platform, *, example: bool = True) -> dict[str, bytes]:
@@ -159,7 +175,7 @@ def _compose_files(directory: Path, common: Mapping[str, str]) -> dict[str, str]
     texts = {"compose.yaml": ours}
     if values["EXAMPLE"]:
         texts[_DOCKERFILE] = _render(f"compose/{_DOCKERFILE}", values)
-    return {**texts, f"{CLUSTER}/compose.yaml": _nodes_compose_file(), **_described(COMPOSE, values)}
+    return {**texts, NODES_FILE: _nodes_compose_file(values), **_described(COMPOSE, values)}
 
 
 def _files_beside(directory: Path, own: Sequence[str], common: Mapping[str, str]) -> dict[str, str]:
@@ -197,7 +213,7 @@ def _files_beside(directory: Path, own: Sequence[str], common: Mapping[str, str]
         # The user's .dockerignore may allow only their own files.
         texts[f"{_DOCKERFILE}.dockerignore"] = f"*\n!tickets.py\n{SECRET_FILES}\n"
         texts[_DOCKERFILE] = _render(f"compose/{_DOCKERFILE}", values)
-    texts[f"{CLUSTER}/compose.yaml"] = _nodes_compose_file()
+    texts[NODES_FILE] = _nodes_compose_file(values)
     texts |= _described(COMPOSE, values)
     for pattern in filter(is_taken, ("node[123]", "peers")):
         texts = {name: re.sub(rf"\b{pattern}\b", r"laila-\g<0>", text) for name, text in texts.items()}
@@ -240,7 +256,7 @@ def _text_with_includes(files: Sequence[Path]) -> str:
     return "\n".join(texts.values())
 
 
-def _nodes_compose_file() -> str:
+def _nodes_compose_file(values: Mapping[str, str]) -> str:
     """Return the shipped compose file, without what works only in a checkout or could clash with the user's names."""
     text = (shipped.COMPOSE / "replicated.yaml").read_text(encoding="utf-8")
     text = _NODES_HEADER + "\n" + text[text.index("x-node:") :]
@@ -248,6 +264,8 @@ def _nodes_compose_file() -> str:
         text = re.sub(rf"^  {key}:.*\n(    .*\n)+", "", text, flags=re.MULTILINE)
     text = text.replace("networks: [peers]", "networks: {peers: {aliases: [laila]}} # one name for all nodes")
     text = re.sub(r"^  default:.*\n", "", text, flags=re.MULTILINE)  # the user's files may define it
+    if values["EXAMPLE"]:
+        text += f"  laila_{EXAMPLE}_credential:\n    file: ${{LAILA_HOST_SECRETS_DIR:-.}}/{EXAMPLE}-credential.txt\n"
     return text.replace("laila-node:dev", _IMAGE)
 
 

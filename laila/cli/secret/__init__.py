@@ -66,12 +66,13 @@ def new(arguments: argparse.Namespace) -> None:
 @command(
     "Print a credential for applications, which use it in place of the secret. It can connect to the\n"
     "nodes and use their pools and stores, but cannot be a node or change the members.\n"
+    "Only a rotation revokes it; `laila credential create` makes one for chosen applications instead.\n"
     "During a rotation there is one line for each secret.",
     "examples:\n  laila secret credential write --secret-file secret > credential\n"
     "  (umask 077; kubectl exec laila-0 -- laila secret credential read > credential)",
     option("ROLE", "only read, or read and write", choices=("read", "write"), metavar=None),
     option("--secret-file FILE", "the secret of the cluster (or LAILA_SECRET_FILE)"),
-    summary="print a read-only or read-write credential for applications",
+    summary="print the read-only or the read-write credential for all pools",
     json='print {"credentials": ["…"]}',
 )
 def credential(arguments: argparse.Namespace) -> None:

@@ -28,11 +28,13 @@ from laila.cli.secret.report import SecretReport, node_report
 from laila.errors import BadConfig, DeadlineExceeded, ProtocolError, Unreachable
 from laila.system import ssh
 from laila.system.files.durable_files import fsync, reported
+from laila.system.files.text_files import decode
 from laila.system.line_channel import run_to_end
-from laila.trust.secret import read_secrets
+from laila.trust.secret import CREDENTIAL_PREFIXES, MAX_FILE_BYTES, read_secrets
 
 COMMAND_TIMEOUT = 60.0
 _CREDENTIALS = ("read-credential", "write-credential")
+_CREDENTIAL_LABEL = "laila.credential-of"
 _STATUS = ("laila", "secret", "status", "--json")
 
 
@@ -246,8 +248,16 @@ class ComposeDeployment(DeployedNodes):
         sources = [Path(mount["Source"]) for mounts in self._mounts.values() for mount in mounts]
         folders = {source.parent for source in sources if str(source.parent.parent) in self._directories}
         directories = sorted({*map(Path, self._directories), *folders})
-        files = (directory / f"{name}.txt" for directory in directories for name in _CREDENTIALS)
-        return [LocalSecretFile(file.resolve()) for file in files if file.is_file()]
+        files = (file for directory in directories for file in sorted(directory.glob("*-credential.txt")))
+        return [LocalSecretFile(file.resolve()) for file in files if file.is_file() and _is_credential(file)]
+
+
+def _is_credential(file: Path) -> bool:
+    """Whether a file is one of laila's. Another program's may have such a name too."""
+    if file.stem in _CREDENTIALS:
+        return True
+    with reported(f"read {file}"), file.open("rb") as content:
+        return decode(content.read(MAX_FILE_BYTES), "replace").lstrip().startswith(CREDENTIAL_PREFIXES)
 
 
 @dataclass(frozen=True)
@@ -293,7 +303,7 @@ class KubernetesSecret(SecretCopy):
                 f"{self} belongs to {self._owners[0]}, which would undo a change; "
                 + (
                     "let nothing else manage the Secret of a credential"
-                    if self._name.endswith(_CREDENTIALS)
+                    if self._name.endswith("-credential")
                     else "pass --store-command with a command that writes to your secret store"
                 )
             )
@@ -354,13 +364,13 @@ class KubernetesDeployment(DeployedNodes):
 
     def credentials(self) -> Sequence[SecretCopy]:
         names = [f"{self._name}-{name}" for name in _CREDENTIALS]
-        listing = run_tool(
-            *self._kubectl.argv("get", "secret", *names, "--ignore-not-found", "--output=name")
-        )
+        existing = set()
+        for selection in ([*names, "--ignore-not-found"], [f"--selector={_CREDENTIAL_LABEL}={self._name}"]):
+            listing = run_tool(*self._kubectl.argv("get", "secret", *selection, "--output=name"))
+            existing.update(line.removeprefix("secret/") for line in listing.split())
         return [
             self._secrets.setdefault(name, KubernetesSecret(self._kubectl, name, None))
-            for name in names
-            if f"secret/{name}" in listing.split()
+            for name in sorted(existing)
         ]
 
     def hasten(self) -> None:

@@ -11,7 +11,7 @@ services:
     depends_on: [node1, node2, node3]
     networks: [peers, default] # `peers` is internal, so ports are published through `default`
     ports: ["127.0.0.1::8000"] # a free port for each copy
-    secrets: [{source: laila_write_credential, target: laila_secret}] # or laila_read_credential
+    secrets: [{source: laila_tickets_credential, target: laila_secret}] # it may use only the application `tickets`
     cap_drop: [ALL]
     security_opt: ["no-new-privileges:true"]
     environment:

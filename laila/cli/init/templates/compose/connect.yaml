@@ -3,9 +3,9 @@
 # services:
 #   your-service:
 #     networks: [peers, default] # omit `default` if your files name its networks
-#     secrets: [{source: laila_write_credential, target: laila_secret}] # or laila_read_credential
+#     secrets: [{source: laila_app_credential, target: laila_secret}] # `laila credential create` makes others
 #     environment:
-#       LAILA_STORE: laila://laila:7400/cluster/your-application # for laila.connect()
+#       LAILA_STORE: laila://laila:7400/cluster/app # for laila.connect(); `app` is what its credential allows
 #       LAILA_SECRET_FILE: /run/secrets/laila_secret
 #       LAILA_STATE_DIR: /tmp/state
 #

@@ -38,7 +38,7 @@ spec:
             - {name: credential, mountPath: /run/secrets/laila, readOnly: true}
       volumes:
         - {name: program, configMap: {name: tickets}}
-        - {name: credential, secret: {secretName: laila-write-credential, defaultMode: 0440}}
+        - {name: credential, secret: {secretName: laila-tickets-credential, defaultMode: 0440}}
 ---
 apiVersion: v1
 kind: Service
