@@ -142,6 +142,15 @@ class TableHold(LeasedHold):
         (request,) = self.service.ask([replace(self.call, action="inspect")], timeout)
         return self.loss_in(request)
 
+    def _remaining(self) -> float:
+        # The nodes end the locks of a revoked credential, however long their leases are.
+        if revocation := self.service.table.revocation():
+            self.lease.invalidate(revocation)
+        return super()._remaining()
+
+    def _check_loss(self) -> str:
+        return super()._check_loss() if self._remaining() > 0 else self.lease.loss
+
     def remove(self, timeout: float) -> None:
         action: Literal["release", "withdraw"] = "release" if self._is_granted else "withdraw"
         self.service.ask([replace(self.call, action=action, in_doubt=self.in_doubt)], timeout)
