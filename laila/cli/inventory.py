@@ -49,7 +49,9 @@ def _open(arguments: argparse.Namespace) -> Iterator[Table]:
     opening = command_connection if is_store_address(address) else connected_storage
     with opening(arguments, address) as storage:
         if directory_of(storage) is not None:
-            raise BadConfig(f"{address} is a shared directory; this command takes the address of a pool")
+            raise BadConfig(
+                f"{address} is neither an embedded store nor the address of a pool, which this command takes"
+            )
         with open_table(storage, optional_secret(arguments), create=False) as opened:
             yield opened
 
