@@ -90,6 +90,9 @@ class KeptOnVolume:
 
     def delete_all(self, name: str, hold: WriterHold) -> None:
         """Delete the kept files of a name durably."""
+        self._directory.revalidate(self._folder(name))
+        if not os.path.lexists(self._folder(name)):
+            return
         self._delete(name, self._files(name), hold)
         with contextlib.suppress(OSError):  # there is none, or it has other people's files
             self._folder(name).rmdir()
@@ -157,8 +160,9 @@ class KeptOnVolume:
 
     def _files(self, name: str) -> list[tuple[int, int]]:
         """Return the removal and the last version of each file."""
-        self._directory.revalidate(self._folder(name))
-        stems = map(_STEM.fullmatch, names_in(self._folder(name), SUFFIX, checked=False))
+        folder = self._folder(name)
+        self._directory.revalidate(folder)
+        stems = map(_STEM.fullmatch, names_in(folder, SUFFIX, checked=False))
         return [(int(stem[1]), int(stem[2])) for stem in stems if stem]
 
     def _removal(self, name: str) -> int:

@@ -211,7 +211,8 @@ class LatestVersionFile:
     def write(self, mark: HighWaterMark) -> None:
         with contextlib.suppress(OSError):
             refuse_links(self._path.parent)
-            make_directory(self._path.parent, below=self._directory.root)
+            if not self._path.parent.is_dir():
+                make_directory(self._path.parent, below=self._directory.root)
             with closing(open_shared(self._path, os.O_WRONLY | os.O_NOFOLLOW | os.O_NONBLOCK)) as file:
                 os.write(file, f"{mark.sequence:019} {mark.root}\n".encode())
 
