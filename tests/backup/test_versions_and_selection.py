@@ -122,3 +122,12 @@ class TestApplications:
         for choice in (["--application", "shpo"], ["--only", "plan"]):
             assert command("backup", "restore", tmp_path / "backup", *choice, "--store", store) == 1
             assert "hr, shop" in capsys.readouterr().err
+
+    def test_a_manifest_is_not_restored_without_its_entries(
+        self, store: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+    ) -> None:
+        with laila.connect(store) as cluster:
+            cluster.memorize(laila.Manifest({"weights": laila.constant(1)}, nickname="model")).wait()
+        assert command("backup", "create", tmp_path / "backup", "--store", store) == 0
+        assert command("backup", "restore", tmp_path / "backup", "--only", "model", "--store", store) == 2
+        assert "'model' is a manifest" in capsys.readouterr().err

@@ -59,9 +59,9 @@ def test_both_names_of_replicas_with_a_node_down(nodes: Nodes, monkeypatch: pyte
             SharedArtifactStore(f"{replicas}/shop")
         with pytest.raises(LailaError, match=f"as in {pool}/shop"), connect(f"{replicas}/shop") as locks:
             locks.lock("scheduler").try_acquire()
-        for kind in (ReplicatedStore, ReplicatedPool):
-            with pytest.raises(BadConfig, match=f"as in {replicas}$"):
-                kind(pool)
+        for kind, application in ((ReplicatedStore, "/shop"), (ReplicatedPool, "")):
+            with pytest.raises(BadConfig, match=f"as in {replicas}{application}$"):
+                kind(pool + application)
         with pytest.raises(BadConfig, match="remove /shop"):
             ReplicatedPool(f"{replicas}/shop")
         with SharedArtifactStore(f"{pool}/shop") as shared, ReplicatedStore(f"{replicas}/shop") as replicated:
@@ -71,7 +71,7 @@ def test_both_names_of_replicas_with_a_node_down(nodes: Nodes, monkeypatch: pyte
             watched.close()
         with ReplicatedStore(replicas) as whole:
             assert whole.names() == []
-    assert f"as in {replicas}" in run(nodes, "replicas", "status", "--store", pool, code=2)
+    assert f"as in {replicas}/shop" in run(nodes, "replicas", "status", "--store", f"{pool}/shop", code=2)
     verdicts = run(nodes, "replicas", "verify", "plan", "--json", "--store", f"{replicas}/shop", code=1)
     assert [row["valid"] for row in json.loads(verdicts)["names"]["plan"].values()].count(True) == 2
     for address in (replicas, pool):
