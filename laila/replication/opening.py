@@ -83,6 +83,7 @@ def _await_store(client: Client, *, create: bool, restoring: bool) -> None:
                     created = True
             elif not transport.store:
                 Admin(client).status()
+                refuse_pools(client)  # without waiting for a node that is down
             if transport.store or time.monotonic() > deadline:
                 break
         except QuorumLost, MixedReplicas:

@@ -72,6 +72,9 @@ def test_both_names_of_replicas_with_a_node_down(nodes: Nodes, monkeypatch: pyte
         with ReplicatedStore(replicas) as whole:
             assert whole.names() == []
     assert f"as in {replicas}/shop" in run(nodes, "replicas", "status", "--store", f"{pool}/shop", code=2)
+    assert f"as in {replicas}/shop" in run(
+        nodes, "replicas", "history", "plan", "--store", f"{pool}/shop", code=2
+    )
     verdicts = run(nodes, "replicas", "verify", "plan", "--json", "--store", f"{replicas}/shop", code=1)
     assert [row["valid"] for row in json.loads(verdicts)["names"]["plan"].values()].count(True) == 2
     for address in (replicas, pool):
