@@ -37,6 +37,7 @@ import hashlib
 import json
 import struct
 import time
+from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import asdict, dataclass, field, fields
 from typing import IO
@@ -132,6 +133,12 @@ class BackupSummary:
     """The compatibility level of its store, which a restore does not exceed."""
     earlier_versions: int = 0
     """The replaced files that the store had kept."""
+    application: str = ""
+    """The application of which this is the backup, or "" for a whole storage."""
+    application_writers: dict[str, list[list[str]]] = field(default_factory=dict)
+    """Like `writers`, for those who were trusted only in one application. "" is the backup's own."""
+    credentials: list[list[str | float | None]] = field(default_factory=list)
+    """The records of named credentials; see credentials.py."""
 
     @property
     def names(self) -> int:
@@ -147,25 +154,24 @@ class BackupWriter:
         self._hash = hashlib.sha256()
         self._unwritten = bytearray()
         self._groups = 0
-        self._writers = set[tuple[str, str]]()
+        self._writers = defaultdict[str | None, set[tuple[str, str]]](set)
         self.summary = BackupSummary(store, signer.public_key.hex(), level=LEVEL)
         self._append(_FIRST_LINE)
 
     def add_artifact(self, name: str, artifact: Artifact) -> None:
         """Append a verified artifact."""
         self._add(name.encode(), bytes.fromhex(artifact.digest), [storing.file_bytes(artifact)])
-        self.add_signer(artifact.signer or "", artifact.certificate)
         self.summary.artifacts += 1
 
     def add_earlier(self, application: str, artifact: Artifact) -> None:
         """Append a verified file that a later version has replaced."""
         name = backup_name(application, f"{_EARLIER}{artifact.name}/{artifact.sequence}")
         self._add(name.encode(), bytes.fromhex(artifact.digest), [storing.file_bytes(artifact)])
-        self.add_signer(artifact.signer or "", artifact.certificate)
         self.summary.earlier_versions += 1
 
-    def add_signer(self, key: str, certificate: bytes | None) -> None:
-        self._writers.add((key, (certificate or b"").hex()))
+    def add_signer(self, key: str, certificate: bytes | None, only_in: str | None) -> None:
+        """List a signer who is trusted in one application, or with None everywhere."""
+        self._writers[only_in].add((key, (certificate or b"").hex()))
 
     def add_row(self, name: str, data: Buffer) -> None:
         self._add(name.encode(), hashlib.sha256(data).digest(), [data])
@@ -190,7 +196,11 @@ class BackupWriter:
     def finish(self) -> BackupSummary:
         """Append the summary. Without it, every reader refuses the backup."""
         self._flush()
-        self.summary.writers = sorted(map(list, self._writers))
+        for application, writers in self._writers.items():
+            if application is None:
+                self.summary.writers = sorted(map(list, writers))
+            else:
+                self.summary.application_writers[application] = sorted(map(list, writers))
         self.summary.sha256 = self._hash.hexdigest()
         self.summary.certificate = (self._signer.certificate or b"").hex()
         data = json.dumps(asdict(self.summary)).encode()
@@ -225,9 +235,14 @@ def _entry_name(key: bytes) -> bytes:
 
 
 class BackupReader:
-    """Reads a backup from a file or a pipe. `location` is for messages."""
+    """Reads a backup from a file or a pipe. `location` is for messages.
+
+    Attributes:
+        is_confined: After `verify`, whether the backup's signer is trusted only in the application that it names.
+    """
 
     def __init__(self, file: IO[bytes], location: str) -> None:
+        self.is_confined = False
         self._file = file
         self._location = location
         self._bytes_read = 0
@@ -302,7 +317,8 @@ class BackupReader:
             raise self._damaged("its content does not match its signature")
         if len(certificate) not in (0, _SIGNATURE_SIZE):
             raise self._damaged("its signer's certificate is invalid")
-        if trust.trusts(key, certificate or None) is None:
+        self.is_confined = trust.trusts(key, certificate or None) is None
+        if self.is_confined and not _is_trusted_in(trust, summary.application, key, certificate):
             signer = key.hex()
             raise UntrustedSigner(
                 f"{self._location} was not signed under the current secret. Pass --trust {signer}, if `laila backup "
@@ -324,6 +340,12 @@ class BackupReader:
         return Corrupt(
             f"{self._location} is truncated or altered: {reason}; copy it again, or use another backup"
         )
+
+
+def _is_trusted_in(trust: TrustSet, application: object, key: bytes, certificate: bytes) -> bool:
+    if not (isinstance(application, str) and is_application_name(application)):
+        return False
+    return trust.for_application(application).trusts(key, certificate or None) is not None
 
 
 class VerifiedBackup(BackupReader):

@@ -13,6 +13,7 @@ import msgspec
 from laila.agents.signatures import Signatures
 from laila.agents.task_logs import Record
 from laila.artifacts import Artifact, Signer, TrustSet, storing
+from laila.artifacts.trust import CertifiedKey
 from laila.backup.archive import (
     TASK,
     UNSETTLED,
@@ -69,7 +70,9 @@ class Dump:
         write: Callable[[Buffer], object],
         progress: OnProgress = no_progress,
     ) -> None:
-        self.trust = trust
+        self._trust = trust
+        self._certificates: list[CertifiedKey] = []
+        self._trust_in: dict[str, TrustSet] = {}
         self.total: int | None = None
         self.keep_alive: Callable[[], object] = lambda: None
         self.now: Callable[[], float] = SYSTEM.wall
@@ -81,12 +84,31 @@ class Dump:
         self.summary = self._writer.summary
         self.add_row = self._writer.add_row
 
+    def learn(self, certificates: Iterable[CertifiedKey]) -> None:
+        """Take the renewed certificates of the site."""
+        self._certificates += certificates
+        self._trust_in.clear()
+
+    def trust_in(self, application: str = "") -> TrustSet:
+        """Return whose signatures count in an application of the backup, or with "" in the site itself."""
+        return self._scoped_trust(application or self.summary.application)
+
+    def _scoped_trust(self, application: str) -> TrustSet:
+        if application not in self._trust_in:
+            self._trust_in[application] = self._trust.for_application(application)
+            self._trust_in[application].learn(self._certificates)
+        return self._trust_in[application]
+
+    def _add_signer(self, key: str | None, certificate: bytes | None, application: str) -> None:
+        is_general = self._scoped_trust("").trusts(bytes.fromhex(key or ""), certificate)
+        self._writer.add_signer(key or "", certificate, None if is_general else application)
+
     def add_artifact(self, name: str, load: Callable[[], Artifact], application: str = "") -> None:
         full_name = backup_name(application, name)
         try:
             check_name("artifact", name)
             artifact = load()
-            storing.require_valid(artifact, self.trust)
+            storing.require_valid(artifact, self.trust_in(application))
             retention.require_unexpired(artifact.version, self.now)
         except ArtifactNotFound:  # it has expired, or was removed after the listing
             return
@@ -98,6 +120,7 @@ class Dump:
             self.summary.missing[full_name] = "it is not a valid artifact"
         else:
             self._writer.add_artifact(full_name, artifact)
+            self._add_signer(artifact.signer, artifact.certificate, application)
             self._artifacts.add(full_name)
             self.note_application(application)
         self._report()
@@ -114,7 +137,7 @@ class Dump:
             return
         try:
             artifact = retention.require_version(load(), name, sequence)
-            storing.require_valid(artifact, self.trust)
+            storing.require_valid(artifact, self.trust_in(application))
         except ArtifactNotFound:  # a later one has displaced it
             return
         except (ArtifactError, LimitExceeded) as error:
@@ -124,6 +147,7 @@ class Dump:
                 )
         else:
             self._writer.add_earlier(application, artifact)
+            self._add_signer(artifact.signer, artifact.certificate, application)
 
     def add_task(
         self, task_id: str, records: Iterable[bytes], public: Record | None = None, application: str = ""
@@ -131,7 +155,7 @@ class Dump:
         """Add the trusted records of a task. It is missing if it seems to have a result, but no trusted one."""
         full_name = backup_name(application, TASK + task_id)
         task = TaskRecords.parse(task_id, records, self._signatures, public)
-        trusted = task.trusted_by(self.trust)
+        trusted = task.trusted_by(self.trust_in(application))
         if task.results and not trusted.results:
             self.summary.missing[full_name] = f"its signer {task.results[0].file.signer} is not trusted"
         elif task.is_damaged and not trusted.results:
@@ -139,7 +163,7 @@ class Dump:
         if trusted.records:
             self.add_row(full_name, msgspec.msgpack.encode([record.data for record in trusted.records]))
             for record in trusted.records:
-                self._writer.add_signer(record.file.signer, record.file.certificate)
+                self._add_signer(record.file.signer, record.file.certificate, application)
             self.summary.tasks += 1
             self.note_application(application)
         self._report()

@@ -38,10 +38,11 @@ from laila.backup.selection import EVERYTHING, SelectedBackup, Selection
 from laila.backup.site import Site
 from laila.backup.tally import OnConflict, RestoreReport, Tally
 from laila.backup.task_records import IntactRecord, TaskRecords
-from laila.errors import ArtifactError, Busy, ConditionFailed, UntrustedSigner
+from laila.errors import ArtifactError, Busy, ConditionFailed, Denied, UntrustedSigner
 from laila.stores import retention, rows
 from laila.system.runtime.clock import SYSTEM
 from laila.trust.keyring import Keyring
+from laila.trust.secret import named_in
 
 _MAX_ATTEMPTS = 100
 
@@ -65,6 +66,7 @@ def restore_backup(
         UntrustedSigner: The site belongs to another secret; or there is none, and the backup's writers are not trusted.
         Denied: The site belongs to a cluster, and this process cannot sign for that.
     """
+    _require_authority(site, verified, selection)
     backup = SelectedBackup(verified, selection)
     tally = Tally(backup.summary.names, on_conflict, progress)
     parts = [_Restore(site, backup, "", trust, tally)]
@@ -81,8 +83,10 @@ def restore_backup(
         _require_no_conflict(sorted(conflicts))
     if selection == EVERYTHING:
         site.limit_level(backup.summary.level)
+    if not verified.is_confined:  # before the data, which a revoked credential must not reach
+        tally.report.credentials = site.restore_credentials(backup.summary, is_whole=selection == EVERYTHING)
     for part in parts:
-        part.certify_writers()
+        part.certify_writers(is_confined=verified.is_confined)
     site.skip_revisions(backup.summary.revision)
     for part in parts:
         part.write_artifacts()
@@ -97,6 +101,17 @@ def restore_backup(
     if is_complete and backup.summary.origin:
         site.take_over_from(backup.summary.origin)
     return tally.report
+
+
+def _require_authority(site: Site, backup: VerifiedBackup, selection: Selection) -> None:
+    """Raise Denied if a named credential would write, or would have its backup write, outside of an application."""
+    if site.keys.secret is not None and (named := named_in(site.keys.secret.own)):
+        raise Denied(f"nothing was restored: {named} may not restore a backup; name the cluster's secret")
+    if backup.is_confined and not (site.keys.trust.application or selection.target):
+        raise Denied(
+            f"nothing was restored: a credential of the application {backup.summary.application!r} has signed this "
+            "backup, so it cannot be trusted with a whole storage; name an application in the address"
+        )
 
 
 def _require_no_conflict(conflicts: list[str]) -> None:
@@ -122,6 +137,7 @@ class _Restore:
         for name, reason in (self._unfit.artifacts | self._unfit.tasks).items():
             tally.report.unfit[backup_name(application, name)] = reason
         self._digests = {name: digest for name, digest in saved.items() if name not in self._unfit.artifacts}
+        trust = trust.for_application(site.keys.trust.application)
         self._trust = trust
         self._tally = tally
         self._on_conflict = tally.on_conflict
@@ -185,17 +201,35 @@ class _Restore:
                 if not equal:
                     yield backup_name(self._application, name)
 
-    def certify_writers(self) -> None:
-        """Make the backup's signers trusted under the current secret, as a rotation does."""
+    def certify_writers(self, *, is_confined: bool) -> None:
+        """Make the backup's signers trusted under the current secret, as a rotation does, and as widely as they were.
+
+        A backup that `is_confined` was made with a named credential, whose word counts only in this application.
+        """
+        summary = self._backup.summary
+        source = self._backup.source_of(self._application)
+        if source is None:
+            return
+        own = summary.application_writers.get(source, [])
+        if is_confined:
+            self._certify([*own, *summary.writers], everywhere=False)
+        else:
+            self._certify(summary.writers, everywhere=True)
+            self._certify(own, everywhere=False)
+
+    def _certify(self, writers: list[list[str]], *, everywhere: bool) -> None:
+        if not writers:
+            return
         secret = self._site.keys.secret
         current = self._trust if secret is None else TrustSet(secret=Keyring(secret.secrets[:1]))
+        current = current.for_application("" if everywhere else self._trust.application)
         keys = {
             bytes.fromhex(key)
-            for key, certificate in self._backup.summary.writers
+            for key, certificate in writers
             if current.trusts(bytes.fromhex(key), bytes.fromhex(certificate) or None) is None
         }
         if secret is not None:
-            self._site.certify(keys, secret.secrets)
+            self._site.certify(keys, secret.secrets, everywhere=everywhere)
         elif keys:
             options = " ".join(f"--trust {key.hex()}" for key in sorted(keys))
             raise UntrustedSigner(

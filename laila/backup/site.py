@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 from laila.agents.task_logs import TaskLogs
 from laila.artifacts import Artifact
+from laila.backup.archive import BackupSummary
 from laila.backup.dump import Dump
 from laila.pools.base import Pool
 from laila.stores.keys import StoreKeys
@@ -82,8 +83,12 @@ class Site(ABC):
         """Return the digest of each artifact, or None if there is none. Raises ArtifactError."""
 
     @abstractmethod
-    def certify(self, keys: Iterable[bytes], secrets: Sequence[str]) -> None:
-        """Store certificates for these keys under each secret."""
+    def certify(self, keys: Iterable[bytes], secrets: Sequence[str], *, everywhere: bool) -> None:
+        """Store certificates for these keys under each secret. Unless `everywhere`, they count only in this site."""
+
+    def restore_credentials(self, summary: BackupSummary, *, is_whole: bool) -> list[str]:
+        """Add a backup's named credentials, and return the names of those that are valid. A directory has none."""
+        return []
 
     def skip_revisions(self, revision: int) -> None:  # noqa: B027  # only replicas have revisions
         """Never issue a revision that the store of a backup at this revision may have issued."""

@@ -9,11 +9,13 @@ from pathlib import Path
 
 from laila.agents.on_pool import CONTENT_SPACES, LIVENESS_SPACES, TASKS, PoolStorage, records_in
 from laila.artifacts import Artifact, TrustSet, storing
-from laila.backup.archive import PLAIN_FILES, REMOVAL, backup_name
+from laila.backup import credentials
+from laila.backup.archive import PLAIN_FILES, REMOVAL, BackupSummary, backup_name
 from laila.backup.dump import Dump
 from laila.backup.site import Site
 from laila.codec import Buffer
 from laila.coordination.application_table import ApplicationTable, keys_in, split_application, table_of
+from laila.coordination.credential_registry import CREDENTIALS
 from laila.coordination.lock_queue import LOCK_SPACES
 from laila.coordination.succession import record_restore
 from laila.coordination.table import RowWrite, StoredRow, Table, space_of
@@ -54,6 +56,7 @@ _PLAIN = "plain"
 _NOT_EXPORTED = (
     *LIVENESS_SPACES,
     *LOCK_SPACES,
+    CREDENTIALS,
     rows.CERTIFICATES,
     rows.RESTORES,
     rows.REMOVALS,
@@ -122,7 +125,9 @@ class TableSite(Site):
 
     def _describe(self, dump: Dump) -> None:
         dump.now = self.time
-        dump.trust.learn(rows.certificates(self.table))
+        dump.summary.application = self.table.application
+        dump.learn(rows.certificates(self.table))
+        credentials.export_credentials(self.table, dump.summary)
         if self._is_whole:
             dump.summary.origin = self.table.stored_info().id
         if self._client is not None:
@@ -185,8 +190,11 @@ class TableSite(Site):
             None if row is None else VersionSummary.parse(name, row.summary).digest for name, row in found
         ]
 
-    def certify(self, keys: Iterable[bytes], secrets: Sequence[str]) -> None:
-        rows.add_certificates(self.table, keys, secrets)
+    def certify(self, keys: Iterable[bytes], secrets: Sequence[str], *, everywhere: bool) -> None:
+        rows.add_certificates(self.table.whole if everywhere else self.table, keys, secrets)
+
+    def restore_credentials(self, summary: BackupSummary, *, is_whole: bool) -> list[str]:
+        return credentials.restore_credentials(self.table, summary, is_whole=is_whole)
 
     def allow_older_versions(self) -> None:
         if not self.table.info().detects_rollback:
@@ -299,7 +307,7 @@ class _EarlierExport:
         return bool(self._kept(application).sequences(name))
 
     def _kept(self, application: str) -> KeptRows:
-        return KeptRows(table_of(self._table, application), self._dump.trust)
+        return KeptRows(table_of(self._table, application), self._dump.trust_in(application))
 
 
 def _export_snapshot(dump: Dump, snapshot: Iterable[Row], earlier: _EarlierExport) -> None:

@@ -21,6 +21,7 @@ class RestoreReport:
         skipped: Entries, if the target cannot take them, or they were not asked for.
         expired: Artifacts whose ttl has ended since the backup.
         unfit: The artifacts and tasks that the target cannot hold under their names, each with the reason.
+        credentials: The named credentials of the backup that are valid in the target.
     """
 
     restored: int = 0
@@ -30,6 +31,7 @@ class RestoreReport:
     skipped: int = 0
     expired: int = 0
     unfit: dict[str, str] = field(default_factory=dict)
+    credentials: list[str] = field(default_factory=list)
 
 
 class Tally:

@@ -111,7 +111,7 @@ class VolumeSite(Site, Closable):
                 dump.summary.notes.append(f"{path} is another store, and is NOT included")
 
     def _export(self, dump: Dump, application: str) -> None:
-        dump.trust.learn(self._certificates.read())
+        dump.learn(self._certificates.read())
         for task_id in self.logs.task_ids():
             log = [record.data for record in self.logs.read(task_id)]
             dump.add_task(task_id, log, self.logs.public_result(task_id), application)
@@ -122,7 +122,7 @@ class VolumeSite(Site, Closable):
                 dump.add_earlier(name, sequence, partial(self._kept.load, name, sequence), application)
         for name in names_in(self._metadata / "removed", SUFFIX):
             with contextlib.suppress(ArtifactError):  # the store ignores such a record too
-                tombstone = Artifact.load(self._files.removed(name), trust=dump.trust)
+                tombstone = Artifact.load(self._files.removed(name), trust=dump.trust_in(application))
                 dump.add_row(backup_name(application, REMOVAL + name), VersionSummary.of(tombstone).packed())
         for name in names_in(self._metadata / "plain", ".ids"):
             file_ids = self._files.read_bytes(f"{self._metadata}/plain/{name}.ids") or b""
@@ -161,7 +161,7 @@ class VolumeSite(Site, Closable):
         paths = map(self._files.artifact, names)
         return [read_head(path).digest if self._files.exists(path) else None for path in paths]
 
-    def certify(self, keys: Iterable[bytes], secrets: Sequence[str]) -> None:
+    def certify(self, keys: Iterable[bytes], secrets: Sequence[str], *, everywhere: bool) -> None:
         if pairs := {(key, certify(secret, key)) for key in keys for secret in secrets}:
             self._files.format.write()
             self._certificates.write(pairs.union(self._certificates.read()))

@@ -414,12 +414,18 @@ def restore(arguments: argparse.Namespace) -> int:
     lines = _summary_lines("verified", result)
     skipped = counts.pop("skipped")
     unfit = counts.pop("unfit")
+    revived = counts.pop("credentials")
     if not counts["expired"]:
         del counts["expired"]
     lines.append("names: " + ", ".join(f"{count:,} {outcome}" for outcome, count in counts.items()))
     applications = result["applications"] if selection.application is None else [selection.target]
     if applications and applications[0]:
         lines.append(_application_hint(named_stores(arguments), applications[0]))
+    if revived:
+        lines.append(
+            f"credentials that are VALID: {', '.join(revived)}. Revoke each one again that you have revoked since "
+            f"{when(result['started'])}; see `laila credential list`"
+        )
     lines += [plain(f"NOT RESTORED {name}: {reason}") for name, reason in unfit.items()]
     if skipped:
         lines.append(f"{skipped:,} entries were NOT restored")

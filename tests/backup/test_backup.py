@@ -234,7 +234,7 @@ def test_the_histories_of_a_variable_are_merged(opened: Open, on_conflict: Any, 
 def test_a_write_during_the_restore_stays(
     old: Program, opened: Open, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def write(*_: object) -> None:
+    def write(*_: object, **__: object) -> None:
         new.pool["key"] = "newer"
         new.store.save("plan", artifact("newer"))
 

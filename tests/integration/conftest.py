@@ -26,6 +26,7 @@ LOCKING = "file_locking"
 REPLICAS = "replica_consistency"
 AGENTS = "artifacts_and_agents"
 ADDRESS = "one_address"
+TEAM = "a_teams_applications"
 
 
 @dataclass(frozen=True)
@@ -38,16 +39,18 @@ class Deployment:
 
 
 DEPLOYMENTS = (
-    Deployment("processes", "process", "promises", (PEERING, LOCKING, REPLICAS, ADDRESS)),
+    Deployment("processes", "process", "promises", (PEERING, LOCKING, REPLICAS, ADDRESS, TEAM)),
     Deployment(
         "compose-replicated",
         "compose",
         "compose/replicated.yaml",
-        (PEERING, LOCKING, REPLICAS, AGENTS, ADDRESS),
+        (PEERING, LOCKING, REPLICAS, AGENTS, ADDRESS, TEAM),
     ),
     Deployment("compose-shared-volume", "compose", "compose/shared-volume.yaml", (PEERING, LOCKING)),
-    Deployment("compose-stateless", "compose", "compose/stateless.toml", (PEERING, LOCKING, AGENTS, ADDRESS)),
-    Deployment("seaweedfs", "process", "tests/integration/s3.toml", (AGENTS,)),
+    Deployment(
+        "compose-stateless", "compose", "compose/stateless.toml", (PEERING, LOCKING, AGENTS, ADDRESS, TEAM)
+    ),
+    Deployment("seaweedfs", "process", "tests/integration/s3.toml", (AGENTS, TEAM)),
     Deployment("LailaCluster", "testcontainers", "", (PEERING, REPLICAS, ADDRESS)),
     Deployment(
         "chart-replicated",
