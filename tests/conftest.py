@@ -40,6 +40,7 @@ pytest.register_assert_rewrite(
     "tests.pools.durable_conformance",
     "tests.pools.pool_conformance",
     "tests.pools.served_conformance",
+    "tests.replication.replicated_conformance",
 )
 
 # Python collects after 700 new objects. Imports and histories make millions that stay.

@@ -258,11 +258,11 @@ class TrustSet:
                 "trust set"
             )
         if self.authorities:
+            renew = self._store.command("secret renew", "--also-accept", "OLD_SECRET_FILE")
             return (
-                "its signer and this program use different secrets, or it has signed with a credential for another "
-                "application: give both the same secret; while a cluster rotates "
-                "its secret, name the file of the old one in LAILA_ALSO_ACCEPT. If the secret has been replaced, "
-                f"repair the store with {self._store.command('secret renew', '--also-accept', 'OLD_SECRET_FILE')}"
+                "unless it was signed with a credential for another application, its signer and this program use "
+                "different secrets: give both the same one; while a cluster rotates its secret, name the file of the "
+                f"old one in LAILA_ALSO_ACCEPT. If the secret has been replaced, repair the store with {renew}"
             )
         return (
             f"its signer belongs to a cluster, and this program does not have its secret{self._missing_file_hint()}: "

@@ -220,10 +220,6 @@ class Backend(ABC):
     def keys(self) -> list[str]:
         """Return all keys."""
 
-    def own_keys(self) -> list[str]:
-        """Return at least the keys that belong to no application in this backend. Those of one may be millions."""
-        return self.keys()
-
     @abstractmethod
     def measure(self, *, sizes: bool) -> Usage:
         """Count the records. Their size is needed only with `sizes`, since it may take much longer to find."""
@@ -300,10 +296,20 @@ class Searchable(ABC):
         """Return the keys that contain a text, or None if this backend would have to fetch all keys for that."""
         return None
 
+    def keys_without_application(self) -> list[str] | None:
+        """Return the keys that belong to no application, or None if this backend would have to fetch all for that."""
+        return None
+
 
 def keys_containing(backend: Backend, text: str) -> Iterable[str]:
     """Return at least the keys that contain a text."""
     found = backend.keys_with(text) if isinstance(backend, Searchable) else None
+    return backend.keys() if found is None else found
+
+
+def own_keys(backend: Backend) -> list[str]:
+    """Return at least the keys that belong to no application in a backend. Those of one may be millions."""
+    found = backend.keys_without_application() if isinstance(backend, Searchable) else None
     return backend.keys() if found is None else found
 
 

@@ -13,7 +13,7 @@ from itertools import chain, islice
 
 from laila.codec import Encoded
 from laila.errors import BadValue, Corrupt, ProtocolError
-from laila.pools.backend import Backend, EntrySummary, Peek, Position, Searchable
+from laila.pools.backend import Backend, EntrySummary, Peek, Position, Searchable, own_keys
 from laila.pools.entries import EXPIRING, MAX_TIME, Origin, origin_of, record_header
 from laila.pools.ids import is_random_id, split_reference
 from laila.system.display import formatting
@@ -132,7 +132,7 @@ def first_matches(
 
 def candidates(backend: Backend, prefix: str) -> Iterable[str]:
     """Return at least the keys of the entries whose names begin with `prefix`."""
-    return backend.keys_named(prefix) if prefix and isinstance(backend, Searchable) else backend.own_keys()
+    return backend.keys_named(prefix) if prefix and isinstance(backend, Searchable) else own_keys(backend)
 
 
 def entry_summaries(backend: Backend, keys: Iterable[str]) -> Iterator[tuple[str, EntrySummary]]:

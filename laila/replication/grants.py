@@ -44,7 +44,7 @@ _WITHOUT_ROWS = frozenset(
 )  # fmt: skip
 """The requests that name no row. The member asks `has_seen` about the values in a `Spread`."""
 
-Reply = Callable[[Any], None]
+Reply = Callable[[Any], object]
 
 
 class ReplicaGrants:

@@ -10,7 +10,11 @@ from typing import Any
 import pytest
 
 from laila.agents import DistributedAgent
+from laila.pools import Pool
 from tests.agents.support import Nodes
+from tests.agents.workers import Make
+from tests.coordination.storages import opened_storage
+from tests.peering.support import SECRET
 from tests.support.clock import ManualClock
 from tests.support.signers import own_state  # noqa: F401  # a fixture
 
@@ -57,3 +61,20 @@ def make(shared: Path, clock: ManualClock) -> Iterator[Callable[..., Distributed
 @pytest.fixture
 def nodes() -> Nodes:
     return Nodes(3)
+
+
+@pytest.fixture
+def storage(request: pytest.FixtureRequest, shared: Path) -> Iterator[Pool | str]:
+    if request.param == "volume":
+        yield str(shared)
+    else:
+        with opened_storage(request.param, shared.parent) as opened:
+            yield opened
+
+
+@pytest.fixture
+def agent_in(storage: Pool | str) -> Iterator[Make]:
+    with contextlib.ExitStack() as stack:
+        yield lambda agent_id, **options: stack.enter_context(
+            DistributedAgent(agent_id, storage, **{"expiry": 3600, "secret": SECRET, **options})
+        )

@@ -17,7 +17,7 @@ from laila.errors import BadValue, Busy, TaskFailed, UntrustedSigner
 from laila.trust.identity import Identity
 from laila.trust.secret import new_secret
 from tests.agents.support import WAIT_TIMEOUT, task_statuses
-from tests.agents.test_worker_loop import STORAGES, Gate, Make, agent_in, running, storage  # noqa: F401  # fixtures
+from tests.agents.workers import STORAGES, Gate, Make, running
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.real  # each worker has a keeper process
@@ -36,7 +36,7 @@ class Attempts(Counter[str]):
 
 
 @everywhere
-def test_a_running_worker_takes_up_its_finished_and_failed_tasks_again(agent_in: Make) -> None:  # noqa: F811
+def test_a_running_worker_takes_up_its_finished_and_failed_tasks_again(agent_in: Make) -> None:
     names, other_names = queue.SimpleQueue[str | None](), queue.SimpleQueue[str | None]()
     other_calls = Attempts()
     run = running(agent_in("worker", max_attempts=1), Attempts(), iter(names.get, None))
@@ -57,7 +57,7 @@ def test_a_running_worker_takes_up_its_finished_and_failed_tasks_again(agent_in:
 
 
 @everywhere
-def test_a_held_task_stays_and_a_removed_one_is_not_taken_for_lost(agent_in: Make) -> None:  # noqa: F811
+def test_a_held_task_stays_and_a_removed_one_is_not_taken_for_lost(agent_in: Make) -> None:
     gate = Gate("acme.2")
     run = running(agent_in("worker"), gate, ["acme.1", "other.1", "acme.2"])
     gate.await_call()
@@ -75,7 +75,7 @@ def test_a_held_task_stays_and_a_removed_one_is_not_taken_for_lost(agent_in: Mak
 
 
 @on_both_kinds
-def test_a_worker_that_waits_for_a_task_does_not_repeat_it_after_its_removal(agent_in: Make) -> None:  # noqa: F811
+def test_a_worker_that_waits_for_a_task_does_not_repeat_it_after_its_removal(agent_in: Make) -> None:
     holder = agent_in("holder").start_heartbeat()
     assert holder.claim_task("theirs")
     gate = Gate("own")
@@ -89,7 +89,7 @@ def test_a_worker_that_waits_for_a_task_does_not_repeat_it_after_its_removal(age
 
 
 @on_both_kinds
-def test_a_name_that_is_given_again_after_a_removal_gets_a_new_result(agent_in: Make) -> None:  # noqa: F811
+def test_a_name_that_is_given_again_after_a_removal_gets_a_new_result(agent_in: Make) -> None:
     names = queue.SimpleQueue[str | None]()
     run = running(agent_in("worker"), Attempts(), iter(names.get, None))
     producer = agent_in("producer", timeout=WAIT_TIMEOUT)
@@ -102,7 +102,7 @@ def test_a_name_that_is_given_again_after_a_removal_gets_a_new_result(agent_in: 
 
 
 @on_both_kinds
-def test_notices_stay_only_while_a_worker_may_need_them(agent_in: Make) -> None:  # noqa: F811
+def test_notices_stay_only_while_a_worker_may_need_them(agent_in: Make) -> None:
     def notices() -> list[str]:
         return [name for name in operator._storage.leases.names() if name.startswith(("removal", "rerun"))]
 
@@ -120,7 +120,7 @@ def test_notices_stay_only_while_a_worker_may_need_them(agent_in: Make) -> None:
 
 
 @pytest.mark.parametrize("storage", ["volume"], indirect=True)
-def test_the_news_of_a_removed_result_does_not_end_a_new_task_of_its_name(agent_in: Make) -> None:  # noqa: F811
+def test_the_news_of_a_removed_result_does_not_end_a_new_task_of_its_name(agent_in: Make) -> None:
     names = queue.SimpleQueue[str | None]()
     gate = Gate("slow")
     names.put("slow")

@@ -14,11 +14,9 @@ import pty
 import signal
 import subprocess
 import sys
-import threading
 import time
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator
-from concurrent.futures import Future
+from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
 from queue import SimpleQueue
@@ -39,7 +37,8 @@ from laila.pools.pool_table import PoolTable
 from laila.system.runtime.clock import Clock
 from laila.trust.identity import Identity
 from tests.agents.support import WAIT_TIMEOUT, counted, task_statuses
-from tests.coordination.storages import POSTGRES, S3, opened_storage
+from tests.agents.workers import STORAGES, Gate, Make, running
+from tests.coordination.storages import opened_storage
 from tests.locks.servers import DurablePostgresServer, started
 from tests.peering.support import SECRET
 from tests.support.clock import ManualClock
@@ -47,25 +46,6 @@ from tests.support.forked import Forked
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.real  # each worker has a keeper process
-Make = Callable[..., DistributedAgent]
-STORAGES = ["volume", "memory", "nodes", "replicas", POSTGRES, S3]
-
-
-@pytest.fixture
-def storage(request: pytest.FixtureRequest, shared: Path) -> Iterator[Pool | str]:
-    if request.param == "volume":
-        yield str(shared)
-    else:
-        with opened_storage(request.param, shared.parent) as opened:
-            yield opened
-
-
-@pytest.fixture
-def agent_in(storage: Pool | str) -> Iterator[Make]:
-    with contextlib.ExitStack() as stack:
-        yield lambda agent_id, **options: stack.enter_context(
-            DistributedAgent(agent_id, storage, **{"expiry": 3600, "secret": SECRET, **options})
-        )
 
 
 @pytest.fixture
@@ -104,41 +84,6 @@ class ObservedClock(Clock):
                     sleepers.discard(self)
 
         return Wakeups()
-
-
-def running(
-    agent: DistributedAgent, function: Callable[[str], Any], tasks: Iterable[str], **options: Any
-) -> Future[RunSummary]:
-    future = Future[RunSummary]()
-
-    def run() -> None:
-        try:
-            future.set_result(agent.run(function, tasks, **options))
-        except BaseException as error:
-            future.set_exception(error)
-
-    threading.Thread(target=run, daemon=True).start()
-    return future
-
-
-class Gate:
-    """A function that records its tasks, and blocks in one of them until it is opened."""
-
-    def __init__(self, task: str) -> None:
-        self.calls: list[str] = []
-        self.open = threading.Event()
-        self._task = task
-        self._reached = threading.Event()
-
-    def __call__(self, task: str) -> dict[str, str]:
-        self.calls.append(task)
-        if task == self._task:
-            self._reached.set()
-            assert self.open.wait(WAIT_TIMEOUT)
-        return {"output": task.upper()}
-
-    def await_call(self) -> None:
-        assert self._reached.wait(WAIT_TIMEOUT)
 
 
 @pytest.mark.thorough(but=["volume", "nodes", "postgres"])

@@ -42,7 +42,7 @@ def pool(
     for name in ("KEYS_PER_STEP", "ROWS_PER_STEP", "MAX_DIRECTORIES"):
         monkeypatch.setattr(measures, name, 3)
     monkeypatch.setattr(measures, "ROWS_PER_PAGE", 4)
-    monkeypatch.setattr(postgres, "_NAMES_PER_LOOK", 3)
+    monkeypatch.setattr(postgres, "NAMES_PER_LOOK", 3)
     with contextlib.ExitStack() as stack:
         storage = stack.enter_context(opened_storage(request.param, tmp_path))
         opened = storage if isinstance(storage, Pool) else stack.enter_context(open_pool(storage))
@@ -99,7 +99,7 @@ def test_the_history_of_a_variable_adds_only_to_the_bytes(pool: Pool) -> None:
 def test_applications_are_found_among_many_entries_of_none(
     pool: Pool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(postgres, "_MAX_LOOKS", 2)
+    monkeypatch.setattr(postgres, "MAX_LOOKS", 2)
     store(pool, [f"a-{number}" for number in range(10)])
     store(pool.application("shop"), ["order"])
     pool.application("blog").table.put("tasks/a", None)

@@ -5,19 +5,21 @@ of one customer, all while a node is down.
 """
 
 import json
+import subprocess
+import sys
 import uuid
 from contextlib import ExitStack
 from functools import partial
+from pathlib import Path
 
 import pytest
 
 import laila
 from laila.errors import AccessDenied, ArtifactNotFound, CredentialRevoked
 from laila.testing import RuleBasedWorkload, at_end, operation, unique
-from tests.support import running_nodes
-from tests.support.waiting import wait_until
 
 TIMEOUT = 120
+LAILA = Path(sys.executable).with_name("laila")
 
 
 class Team:
@@ -38,15 +40,14 @@ class Team:
         self.reporter = as_reporter(self.shop)
         self.reporter_at_the_blog = as_reporter(self.blog)
         self.contractor = self.connect("contractor", "--write", self.shop)(self.shop)
-        self.worker = self.seller.agent().start_heartbeat()
+        self.worker = stack.enter_context(self.seller.agent())
         self.orders = []
         self.posts = []
 
     def run(self, *arguments, application=""):
         store = f"{self.address}/{application}".removesuffix("/")
-        done = running_nodes.laila(
-            *arguments, "--store", store, "--secret-file", str(self.secret), timeout=TIMEOUT
-        )
+        command = [LAILA, *arguments, "--store", store, "--secret-file", self.secret]
+        done = subprocess.run(command, capture_output=True, timeout=TIMEOUT)
         assert done.returncode == 0, done.stderr
         return done.stdout.decode()
 
@@ -116,6 +117,7 @@ def test_a_team_revokes_recovers_and_deletes_under_faults(lab, cluster, tmp_path
         lab.run(partial(Business, team), faults=f"kill@{victim},pause@{victim}", duration=2, settle=1).check()
 
         team.contractor.artifacts.create("zenith.first", "overwritten by a bug")
+        contractors_watch = team.contractor.watch(prefix="unused/", timeout=TIMEOUT)
         with lab.fault(f"kill@{victim}"):
             team.run("credential", "revoke", f"contractor-{team.suffix}")
             team.run("artifact", "revert", "zenith.first", "1", application=team.shop)
@@ -123,12 +125,8 @@ def test_a_team_revokes_recovers_and_deletes_under_faults(lab, cluster, tmp_path
             team.run("artifact", "rm", "--prefix", "acme.", application=team.shop)
             team.run("task", "remove", "--prefix", "acme.", application=team.shop)
 
-        def refusal():
-            call = team.contractor.keys()
-            call.finish(TIMEOUT)
-            return call.exception
-
-        assert isinstance(wait_until(refusal), CredentialRevoked)
+        with pytest.raises(CredentialRevoked):
+            next(contractors_watch)
         assert [version.sequence for version in team.reporter.artifacts.history("zenith.first")] == [1, 2, 3]
         kept = [name for name in team.orders if name.startswith("zenith.")]
         for name in kept:
@@ -138,9 +136,10 @@ def test_a_team_revokes_recovers_and_deletes_under_faults(lab, cluster, tmp_path
         with pytest.raises(ArtifactNotFound):
             team.reporter.artifacts.load("acme.first", version=1)
         assert team.worker.get_result("acme.first") is None
-        largest = team.run("largest", "--limit", "1000", "--json", application=team.shop)
-        assert "zenith.first" in largest
-        assert "acme" not in largest
+        largest = json.loads(team.run("largest", "--limit", "900", "--json", application=team.shop))["items"]
+        assert "zenith.first" in {one["name"] for one in largest}
+        left = {(one["kind"], one["bytes"]) for one in largest if "acme" in one["name"]}
+        assert left == {("artifact (removed)", 0)}
         listed = {one["name"]: one for one in json.loads(team.run("applications", "--json"))["applications"]}
         assert listed[team.shop]["tasks"]["count"] >= len(kept)
         assert listed[team.blog]["entries"]["count"] >= len(team.posts)

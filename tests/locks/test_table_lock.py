@@ -8,17 +8,14 @@ import zlib
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
-from functools import partial
 from pathlib import Path
 from typing import Any
 
-import msgspec
 import pytest
 
 import laila
 from laila.connection.opening import open_table
 from laila.coordination import lock_queues
-from laila.coordination.lock_queue import LockQueue
 from laila.errors import LockRefused, LockUnavailable
 from laila.locks import LockService, connect
 from laila.locks.lock_server import ServerSettings
@@ -29,9 +26,10 @@ from laila.trust.authorities import credential
 from laila.trust.keyring import Role
 from laila.trust.secret import new_secret
 from tests.coordination.storages import new_pool_at, postgres_server, serving
-from tests.locks.lock_conformance import LONG_TTL, SOON, ExpiringLeases, LockConformance, Waiters
+from tests.locks.lock_conformance import LONG_TTL, SOON, ExpiringLeases
 from tests.locks.served import ServedLock
 from tests.locks.servers import Server, running
+from tests.locks.table_locks import OnTable, count_waiters
 from tests.peering.support import SECRET as NODES_SECRET
 from tests.pools.seaweedfs import shared_seaweed
 from tests.support.clock import SuspendableClock
@@ -74,11 +72,6 @@ def start_replicas(nodes: Nodes) -> list[Running]:
         )
         node.start()
     return [node.ready() for node in members]
-
-
-def count_waiters(service: Any, name: str) -> int:
-    (row,) = service.table.get([service.key_of(service.lock(name))])
-    return len(msgspec.msgpack.decode(row.value, type=LockQueue).requests) - 1
 
 
 class NodeServer(Server):
@@ -136,19 +129,6 @@ class TestOnOneNode(ExpiringLeases, ServedLock):
     def test_a_wrong_secret_is_not_taken_for_an_outage(self, url):
         with connect(url, secret=new_secret()) as service, pytest.raises(LockRefused, match="secret"):
             service.lock("a").acquire()
-
-
-class OnTable(LockConformance):
-    """Subclasses give the fixture `address`."""
-
-    @pytest.fixture
-    def url(self, address: str, request: pytest.FixtureRequest) -> str:
-        options = f"timeout={SOON}&ttl={LONG_TTL}&prefix={abs(hash(request.node.name))}/"
-        return f"{address}{'&' if '?' in address else '?'}{options}"
-
-    @pytest.fixture
-    def waiters(self, service: LockService) -> Waiters:
-        return partial(count_waiters, service)
 
 
 class OnSeveralNodes(OnTable):

@@ -364,7 +364,7 @@ class KubernetesDeployment(DeployedNodes):
 
     def credentials(self) -> Sequence[SecretCopy]:
         names = [f"{self._name}-{name}" for name in _CREDENTIALS]
-        existing = set()
+        existing: set[str] = set()
         for selection in ([*names, "--ignore-not-found"], [f"--selector={_CREDENTIAL_LABEL}={self._name}"]):
             listing = run_tool(*self._kubectl.argv("get", "secret", *selection, "--output=name"))
             existing.update(line.removeprefix("secret/") for line in listing.split())

@@ -85,8 +85,8 @@ _MAX_NOTIFIED = 100  # ids in one notification, whose payload is limited to 8000
 _LOCK_RETRY = 0.25  # seconds
 _LISTENER_CHECK = 10.0  # seconds between two checks that another listener, which has the lock, has not died
 _GROUP = 500  # entries per SELECT statement
-_NAMES_PER_LOOK = 50
-_MAX_LOOKS = 200  # into the index of names, after which a pass over all records is quicker
+NAMES_PER_LOOK = 50
+MAX_LOOKS = 200  # into the index of names, after which a pass over all records is quicker
 _REASONS = {
     "53100": "ENOSPC", "53200": "ENOMEM", "53300": "EAGAIN", "25006": "EROFS", "42501": "EACCES", "57014": "ETIMEDOUT",
     "55P03": "ETIMEDOUT", "40001": "EBUSY", "40P01": "EBUSY", "58030": "EIO", "3D000": "ENOENT", "42P01": "ENOENT",
@@ -243,7 +243,7 @@ class PostgresBackend(ServerBackend, BatchRemoving, Searchable, Surveyed, Tagged
     def keys(self) -> list[str]:
         return self._keys("")
 
-    def own_keys(self) -> list[str]:
+    def keys_without_application(self) -> list[str]:
         return self._keys(f"AND NOT {sql.IS_APPLICATION_ENTRY}")
 
     def keys_with(self, text: str) -> list[str]:
@@ -292,11 +292,11 @@ class PostgresBackend(ServerBackend, BatchRemoving, Searchable, Surveyed, Tagged
     def applications(self) -> set[str]:
         found = set()
         start = b""
-        for _ in range(_MAX_LOOKS):
+        for _ in range(MAX_LOOKS):
             records = self._names_after(start)
             owners = [RecordPlace.of(key).application for _, key in records]
             found.update(owners)
-            if len(records) < _NAMES_PER_LOOK:
+            if len(records) < NAMES_PER_LOOK:
                 return found
             start = records[-1][0]
             if owners[-1]:  # the other records of this application or space tell nothing new
@@ -308,7 +308,7 @@ class PostgresBackend(ServerBackend, BatchRemoving, Searchable, Surveyed, Tagged
         return {_text(name) for (name,) in self._long_query("list", sql.APPLICATIONS)}
 
     def _names_after(self, start: bytes) -> list[tuple[bytes, str]]:
-        rows = self._confirmed_query("list", None, sql.NAMES_AFTER, start, _NAMES_PER_LOOK)
+        rows = self._confirmed_query("list", None, sql.NAMES_AFTER, start, NAMES_PER_LOOK)
         return [(bytes(name), _text(key)) for name, key in rows]
 
     def survey(self, application: str, largest: int) -> Survey:

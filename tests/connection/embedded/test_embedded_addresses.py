@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import pickle
 import shutil
 import stat
@@ -180,10 +181,11 @@ def test_a_connection_stays_with_its_store(here: Path) -> None:
             assert new.keys().data == []
 
 
-def test_a_pickle_creates_no_store_on_another_machine(here: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_pickle_creates_no_store_on_another_machine(here: Path) -> None:
     with laila.connect("./data") as connection:
         pickled = pickle.dumps(connection)
     shutil.rmtree(here / "data")
-    monkeypatch.setattr("laila.client._connections", {})
+    del connection  # or the pickle would stand for it
+    gc.collect()
     with pytest.raises(NotFound, match="no embedded store"):
         pickle.loads(pickled)  # noqa: S301

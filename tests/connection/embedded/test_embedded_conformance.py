@@ -11,9 +11,9 @@ import laila
 from laila.connection.opening import open_pool
 from laila.pools import Pool
 from tests.entries.prefix_conformance import Prefixes
-from tests.locks import test_table_lock
 from tests.locks.lock_conformance import ExpiringLeases
-from tests.replication import test_replicated_pool_conformance as replicated
+from tests.locks.table_locks import OnTable
+from tests.replication.replicated_conformance import ReplicatedConformance
 
 
 def new_store(directory: Path) -> str:
@@ -22,14 +22,14 @@ def new_store(directory: Path) -> str:
         return connection.address
 
 
-class TestPool(replicated.ReplicatedConformance):
+class TestPool(ReplicatedConformance):
     def make(self, directory: Path) -> Pool:
         return open_pool(new_store(directory))
 
 
 @pytest.mark.real
 @pytest.mark.thorough(but=["kept_out", "never_overlap"])
-class TestLocks(ExpiringLeases, test_table_lock.OnTable):
+class TestLocks(ExpiringLeases, OnTable):
     @pytest.fixture
     def address(self, tmp_path: Path) -> str:
         return new_store(tmp_path)
