@@ -240,10 +240,13 @@ class ReplicaSite(TableSite):
 
     _client: Client
 
-    def __init__(self, pool: ReplicatedPool, trust: TrustSet, secret: Keyring | None) -> None:
+    def __init__(
+        self, pool: ReplicatedPool, trust: TrustSet, secret: Keyring | None, address: str = ""
+    ) -> None:
+        """`address` is how a command names the replicas, by default as their list."""
         client = pool.backend.client
         table = ReplicaTable(lambda: client)
-        table.location = joined_address(sorted(client.transport.listed))
+        table.location = address or joined_address(sorted(client.transport.listed))
         super().__init__(table, pool, trust, secret, client=client)
         directories = [Path(address) for address in self._client.transport.listed if not is_node(address)]
         adopt_files(self._client, directories, self.store.keys)

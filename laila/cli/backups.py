@@ -170,7 +170,7 @@ def _open_replicas(
         open_replicas(arguments, restoring=restoring, create=restoring and may_create) as store,
         ReplicatedPool(store.client) as pool,
     ):
-        site: Site = ReplicaSite(pool, store.trust, store.secret)
+        site: Site = ReplicaSite(pool, store.trust, store.secret, store.address)
         if store.application:
             site = site.application(store.application)
         yield site, store.trust

@@ -78,10 +78,15 @@ def applications(arguments: argparse.Namespace) -> None:
             if (rest := _usage(opened, ""))["bytes"]:
                 listed.append(rest)
         pool = opened.address_of("")
-        if opened.application:
+        if opened.application and opened.application not in names:
+            opened.survey(opened.application)  # raises if the cause is that the credential has no grant
             report_hint(arguments, hint_of(opened, names))
     head = ["APPLICATION", *(title for kind in _KINDS.values() for title in (kind.upper(), "SIZE")), "TOTAL"]
-    text = table(head, list(map(_usage_row, listed))) if listed else f"nothing is stored in {pool}"
+    text = (
+        table(head, list(map(_usage_row, listed)))
+        if listed
+        else f"nothing that you may see is stored in {pool}"
+    )
     print_result(arguments, {"store": pool, "applications": listed}, text)
 
 

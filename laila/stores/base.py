@@ -143,7 +143,7 @@ class Store(Closable):
     def revert(self, name: str, version: int) -> Version:
         """Save the items of an earlier version as the next version, and return that. Raises like `load` and `save`.
 
-        The version that it replaces is kept like any other, and the time at which the artifact expires stays.
+        The version that it replaces is kept like any other, and the artifact expires when the later of the two would.
 
         Example:
             Undo the last save::
@@ -153,7 +153,7 @@ class Store(Closable):
         self._check(name)
         current = self._engine.load(name)
         earlier = self._load_version(name, version, lambda: current)
-        expires = current.version.expires if current.version else None
+        expires = retention.later_expiry(current.version, earlier.version)
         return self._save(name, earlier.copy(), exclusive=False, expires=expires)
 
     @contextlib.contextmanager

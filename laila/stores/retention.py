@@ -140,6 +140,13 @@ def history(name: str, lineage: Sequence[Version], kept: KeptFiles) -> tuple[Ver
     return (*versions.values(), *lineage)
 
 
+def later_expiry(one: Version | None, other: Version | None) -> float | None:
+    """Return when the longer-lived of two versions expires, or None if it never does."""
+    if one is None or one.expires is None or other is None or other.expires is None:
+        return None
+    return max(one.expires, other.expires)
+
+
 def is_expired(version: Version | None, now: Callable[[], float]) -> bool:
     """Return whether the time of a version is up. `now` may cost a request, and is called only if it has one."""
     return version is not None and version.expires is not None and version.expires <= now()

@@ -160,7 +160,8 @@ class TableStore:
 
     def _not_found(self, name: str) -> ArtifactNotFound:
         return ArtifactNotFound(
-            f"Artifact {name} not found in {self.table.location}; names() lists the existing ones"
+            f"Artifact {name} not found in {self.table.location}; names() and `laila artifact ls` list the "
+            "existing ones"
         )
 
     def verified(self, name: str, data: Buffer) -> Artifact:

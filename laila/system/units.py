@@ -15,7 +15,7 @@ _MAX_LENGTH = 40
 
 def seconds(text: str) -> float:
     """Parse a duration such as `90`, `250ms` or `1.5h` into seconds. Raises BadConfig."""
-    return _amount(text, "a duration", _SECONDS, "write seconds, such as 60 or 60s")
+    return _amount(text, "a duration", _SECONDS, "write one like 60, 60s, 12h or 90d")
 
 
 def size(text: str) -> int:

@@ -212,7 +212,10 @@ def test_a_credential_sees_only_its_applications(
         (listed,) = cluster.json(f"applications {option}")["applications"]
         assert cluster.json(f"locks {option}", "shop")["count"] == 1
     assert (listed["name"], listed["entries"]["count"], listed["locks"]["count"]) == ("shop", 1, 1)
-    assert cluster.run(f"largest {option}", "payroll")[:2] == (1, "")
+    for command in ("applications", "largest", "locks"):
+        refused = cluster.run(f"{command} {option}", "payroll")
+        assert refused[:2] == (1, "")
+        assert "may not read" in refused.err
     assert "the pool has these: shop. Name" in cluster.run(f"ls {option}", "shpo").err
     for application in ("", "shopp"):
         error = cluster.run(f"ls {option}", application).err

@@ -16,6 +16,7 @@ import laila
 from laila import DistributedAgent, ReplicatedPool, SharedArtifactStore
 from laila.connection.embedded.directory import StoreDirectory
 from laila.connection.embedded.pool import EmbeddedPool
+from laila.coordination.credential_registry import CredentialRecord, CredentialRegistry
 from laila.locks.lock_server import ServerSettings
 from laila.locks.table_lock import TableService
 from laila.maif import load_maif
@@ -23,6 +24,7 @@ from laila.pools import FilesystemPool, SqlitePool
 from laila.pools.backends import postgres_sql
 from laila.pools.base import Pool
 from laila.trust.authorities import credential
+from laila.trust.grants import NamedCredential
 from laila.trust.keyring import Role
 from tests.stores.machines import command
 
@@ -30,6 +32,7 @@ SECRET = "Vq3kZ8mXw1Lr7TnB5yHd0GcJs9PfUe2AoKi4RxMb6Ng"  # noqa: S105  only for t
 LARGE = bytes(range(256)) * 300
 """Too large for the table of a replica, so it is a file there."""
 _CENTURY = 100 * 365 * 86400.0
+_NAMED = NamedCredential.new("reporting", "cluster", ["the-shop"], ["reports"], generation=1)
 
 
 def write(root: Path) -> None:
@@ -37,12 +40,14 @@ def write(root: Path) -> None:
     (root / "secret").touch(0o600)
     (root / "secret").write_text(SECRET)
     (root / "credential").write_text(credential(SECRET, Role.WRITE))
+    (root / "named-credential").write_text(credential(SECRET, _NAMED))
     with machine(root):
         laila.connect(root / "embedded").close()
         for pool in _pools(root):
             _write_entries(pool)
             _write_entries(pool.application("the-shop"))
             _write_artifacts(pool)
+            CredentialRegistry(pool.table).merge([CredentialRecord(_NAMED.text, created=1.0, revoked=2.0)])
             with TableService(pool.table, ServerSettings()) as locks, locks.lock("nightly-report"):
                 pass
         _write_artifacts(root / "shared")
@@ -54,18 +59,29 @@ def write(root: Path) -> None:
 def check(root: Path) -> None:
     """Assert that this build finds what `write` has stored, and can go on writing there."""
     assert (root / "credential").read_text() == credential(SECRET, Role.WRITE)
+    is_first_release = not (root / "named-credential").exists()
+    if not is_first_release:
+        assert (root / "named-credential").read_text() == credential(SECRET, _NAMED)
     with machine(root):
         assert command("backup", "restore", root / "backup", "--store", f"sqlite:{root}/restored") == 0
         with SqlitePool(root / "restored") as restored:
             _check_entries(restored)
             _check_artifacts(restored)
+            if not is_first_release:
+                _check_versions(restored)
+                _check_registry(restored)
         for pool in _pools(root):
+            if not is_first_release:
+                _check_versions(pool)
+                _check_registry(pool)
             _check_entries(pool)
             _check_entries(pool.application("the-shop"))
             _check_artifacts(pool)
             with TableService(pool.table, ServerSettings()) as locks, locks.lock("nightly-report") as hold:
                 assert hold.token > 0
         _check_artifacts(root / "shared")
+        if not is_first_release:
+            _check_versions(root / "shared")
         with laila.locks.connect(str(root / "locks")) as locks, locks.lock("nightly-report") as hold:
             assert hold.token > 1
 
@@ -166,6 +182,8 @@ def _write_artifacts(storage: Pool | Path) -> None:
             artifact.add_text("second")
         store.create("a-draft", "text")
         store.remove("a-draft")
+        store.create("the-terms", "replaced")
+        store.create("the-terms", "current", ttl=_CENTURY)
     with DistributedAgent("the-worker", storage, max_attempts=1) as agent:
         agent.register()
         assert all(map(agent.claim_task, ["task-1", "task-2"]))
@@ -183,3 +201,18 @@ def _check_artifacts(storage: Pool | Path) -> None:
         agent.register()
         assert agent.get_result("task-1")["result"] == {"answer": 42}
         assert [agent.claim_task(task) for task in ("task-1", "task-2", "task-3")] == [False, False, True]
+
+
+def _check_versions(storage: Pool | Path) -> None:
+    with SharedArtifactStore(storage) as store:
+        assert [store.load("the-terms", version=number).texts for number in (1, 2)] == [
+            ["replaced"],
+            ["current"],
+        ]
+        assert store.version("the-terms").expires is not None
+
+
+def _check_registry(pool: Pool) -> None:
+    assert CredentialRegistry(pool.table).read()[1] == [
+        CredentialRecord(_NAMED.text, created=1.0, revoked=2.0)
+    ]

@@ -333,7 +333,7 @@ class TestExpiry:
         replace(store, "stays", name="other")
         first = store.save("plan", artifact_with("two"), ttl=100)
         store.add("plan", "three")
-        store.revert("plan", 1)
+        store.revert("plan", first.sequence)
         assert store.version("plan").expires == first.expires == pytest.approx(first.at + 100, abs=5)
         site.advance(90)
         assert (store.exists("plan"), store.names(), store.prune()) == (True, ["other", "plan"], [])
@@ -347,6 +347,16 @@ class TestExpiry:
             with pytest.raises(ArtifactNotFound, match="has expired"):
                 verb("plan")
         assert (store.prune(), site.kept_files(store), store.names()) == (["plan"], 0, ["other"])
+
+    @pytest.mark.parametrize(("earlier", "current"), [(None, 10), (10, None), (100, 10), (10, 100)])
+    def test_a_revert_never_shortens_a_life(self, site: VersionSite, store: Store, earlier, current) -> None:
+        store.save("plan", artifact_with("right"), ttl=earlier)
+        store.save("plan", artifact_with("wrong"), ttl=current)
+        store.revert("plan", 1)
+        site.advance(50)
+        assert store.load("plan").texts == ["right"]
+        site.advance(100)
+        assert store.exists("plan") == (None in (earlier, current))
 
     def test_an_expired_name_is_free(self, site: VersionSite, store: Store) -> None:
         replace(store, "one")

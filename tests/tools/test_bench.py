@@ -189,7 +189,24 @@ def test_every_call_is_measured(work: str, tmp_path: Path, monkeypatch: pytest.M
     monkeypatch.setattr(environments, "python", lambda environment: sys.executable)
     monkeypatch.delenv("XDG_STATE_HOME", raising=False)
     numbers = call_group.do(replace(plan(tmp_path), seconds=0.0, rows=("small",)), (work,), "laila")
-    assert set(numbers) == {f"{work}.{call}.small" for call in call_sizes.CALLS}, numbers
+    calls = set(call_sizes.CALLS) - ({"command_credential"} if work != "nodes" else set())
+    assert set(numbers) == {f"{work}.{call}.small" for call in calls}, numbers
+
+
+@pytest.mark.real
+def test_a_client_with_grants_is_compared_with_the_secret(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(environments, "python", lambda environment: sys.executable)
+    results = Results(("grants",), ("laila",))
+    results.add(
+        "laila",
+        0,
+        call_group.do(replace(plan(tmp_path), seconds=0.0, rows=("get.small",)), ("grants",), "laila"),
+    )
+    (row,) = call_group.rows_of(results, "grants")
+    assert (row.name, row.reference) == ("get.small", "the secret")
+    assert row.ratio == row.milliseconds / results.all("laila", "secret.get.small")[0]
 
 
 @pytest.mark.real

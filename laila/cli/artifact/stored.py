@@ -261,6 +261,8 @@ def _input_file(name: str) -> Iterator[Path]:
     if name != "-" and Path(name).is_file():
         yield Path(name)
         return
+    if name != "-" and not Path(name).exists():
+        raise BadConfig(f"there is no file {name}")
     with tempfile.NamedTemporaryFile(prefix="laila-") as copy:
         with reported(f"read {name}"), contextlib.ExitStack() as stack:
             source = sys.stdin.buffer if name == "-" else stack.enter_context(Path(name).open("rb"))
@@ -355,6 +357,8 @@ def revert(arguments: argparse.Namespace) -> None:
     text = (
         f"saved version {version.sequence} of {arguments.name}, with the items of version {arguments.version}"
     )
+    if version.expires is not None:
+        text += f"; it expires at {when(version.expires)}"
     print_result(arguments, _fields(arguments.name, version), plain(text))
 
 

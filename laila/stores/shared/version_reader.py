@@ -199,7 +199,8 @@ class VersionReader:
             known = self._guard.highest(name)
             before = f" (version {known.sequence} was seen there before)" if known is not None else ""
             raise ArtifactNotFound(
-                f"there is no artifact {name!r} in {self._directory.root}{before}; names() lists the existing ones"
+                f"there is no artifact {name!r} in {self._directory.root}{before}; names() and "
+                "`laila artifact ls` list the existing ones"
             ) from error
 
     def _read_current[T](self, name: str, attempt: Callable[[], T]) -> T:

@@ -149,6 +149,14 @@ def test_no_command_creates_a_store(words: list[str], tmp_path: Path) -> None:
     assert not (tmp_path / "dta").exists()
 
 
+def test_a_backup_of_a_mistyped_application_advises_an_address_that_works(shop, address, tmp_path, capsys):
+    shop.memorize(constant(1, nickname="one")).wait()
+    create = ["backup", "create", str(tmp_path / "backup"), "--store"]
+    assert main([*create, address.replace("=shop", "=shpo")]) != 0
+    advised = capsys.readouterr().err.split("as in ")[1].split()[0]
+    assert main([*create, advised]) == 0
+
+
 def test_a_backup_stops_no_writer_and_has_one_revision(shop: Connection, tmp_path: Path) -> None:
     large = os.urandom(3 << 20)
     shop.memorize(constant(large, nickname="before")).wait()

@@ -51,6 +51,40 @@ class Calls:
         """Claim the tasks one after the other, and publish this result for each."""
         raise NotImplementedError
 
+    def require_repairs(self) -> None:
+        """Raise NotImplementedError unless it has the calls from here to `embedded`, and the commands on them."""
+        raise NotImplementedError
+
+    def load_version(self, name: str, version: int) -> str:
+        raise NotImplementedError
+
+    async def load_version_async(self, name: str, version: int) -> str:
+        raise NotImplementedError
+
+    def count_versions(self, name: str) -> int:
+        raise NotImplementedError
+
+    def revert(self, name: str, version: int) -> int:
+        """Return the number of the new version."""
+        raise NotImplementedError
+
+    def artifact_names(self, prefix: str) -> list[str]:
+        raise NotImplementedError
+
+    def rerun_task(self, name: str) -> bool:
+        raise NotImplementedError
+
+    def remove_task(self, name: str) -> bool:
+        raise NotImplementedError
+
+    def embedded(self, directory: str) -> Calls:
+        """Return a client of a new store in a directory."""
+        raise NotImplementedError
+
+    def issue_credential(self, name: str) -> str:
+        """Create a credential that may write the contender's application, and return it."""
+        raise NotImplementedError
+
     async def put_async(self, name: str, value: bytes) -> None:
         raise NotImplementedError
 

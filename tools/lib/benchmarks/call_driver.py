@@ -28,14 +28,14 @@ def three_servers(name: str, place: Place) -> Iterator[None]:
 
 
 def laila_client(place: Place, address: str) -> Calls:
-    from .laila_calls import LailaCalls
+    from .laila_calls import APPLICATION, LailaCalls
 
     secret = place.folder / "secret"
     secret.touch(mode=0o600)
     secret.write_text(place.secret)
     separator = "&" if "?" in address else "?"
-    on_nodes = f"laila://127.0.0.1:{place.port(0)}/cluster/bench"
-    os.environ["LAILA_STORE"] = f"{address}{separator}application=bench" if address else on_nodes
+    on_nodes = f"laila://127.0.0.1:{place.port(0)}/cluster/{APPLICATION}"
+    os.environ["LAILA_STORE"] = f"{address}{separator}application={APPLICATION}" if address else on_nodes
     os.environ["LAILA_SECRET_FILE"] = str(secret)
     return LailaCalls()
 
@@ -54,12 +54,24 @@ def peer_client(place: Place, address: str) -> Calls:
     return EtcdCalls(place)
 
 
-def time_rows(client: Calls, work: str, sizes: dict[str, int], seconds: float) -> dict[str, object]:
-    """Return the milliseconds for each row, or its error under `failed.`. A call that the client lacks has neither."""
+def with_grants(client: Calls) -> Calls:
+    from .laila_calls import LailaCalls
+
+    return LailaCalls(secret=client.issue_credential("benchmark"))
+
+
+def time_rows(clients: dict[str, Calls], sizes: dict[str, int], seconds: float) -> dict[str, object]:
+    """Return the milliseconds for each row, or its error under `failed.`. A call that a client lacks has neither.
+
+    The key of a client begins the names of its figures, and the first is the name of the workload.
+    """
     numbers: dict[str, object] = {}
+    work = next(iter(clients))
     for row, size in sizes.items():
         try:
-            numbers[f"{work}.{row}"] = milliseconds(WORKS[row.partition(".")[0]](client, size), seconds)
+            workloads = [WORKS[row.partition(".")[0]](client, size) for client in clients.values()]
+            medians = milliseconds(workloads, seconds * len(clients))
+            numbers.update(zip((f"{name}.{row}" for name in clients), medians, strict=True))
         except NotImplementedError:
             continue
         except Exception as error:  # any failure of any contender is reported
@@ -77,7 +89,8 @@ def main() -> None:
             if not address:
                 stack.enter_context(three_servers("laila" if name == "laila" else "etcd", place))
             client = laila_client(place, address) if name == "laila" else peer_client(place, address)
-            numbers = time_rows(client, work, json.loads(sizes), float(seconds))
+            clients = {work: with_grants(client), "secret": client} if work == "grants" else {work: client}
+            numbers = time_rows(clients, json.loads(sizes), float(seconds))
         say(numbers)
 
 

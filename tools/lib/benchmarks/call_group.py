@@ -2,6 +2,7 @@
 
 `everyday` is the fifteen calls of the headline, on nodes. `nodes`, `postgres` and `s3` are all rows of call_sizes.py,
 and take long. A call that the peer lacks, such as a task or a command, is compared with the build of `--against`.
+In `grants`, a client with a named credential takes turns on the same nodes with one that has the secret.
 """
 
 from __future__ import annotations
@@ -16,14 +17,15 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from . import older_build
-from .call_sizes import CALLS, EVERYDAY, draw
+from .call_sizes import CALLS, EVERYDAY, WITH_GRANTS, draw
 from .facts import Facts
 from .group import Group, Plan, Step, interleaved
 from .replica_contender import SERVERS, Place
 from .replica_group import WORK_TIMEOUT, free_ports
 from .results import Results
 
-PEERS = {"everyday": "etcd", "nodes": "etcd", "postgres": "psycopg", "s3": "boto3"}
+PEERS = {"everyday": "etcd", "nodes": "etcd", "postgres": "psycopg", "s3": "boto3", "grants": "the secret"}
+_SOME_ROWS = {"everyday": EVERYDAY, "grants": WITH_GRANTS}
 CONTENDERS = {
     "laila": Facts("", "", "laila", encrypted=True, environment="calls", checkout=True),
     "peer": Facts("", "", "its peer", environment="calls", checkout=True),
@@ -48,7 +50,7 @@ def sizes_of(plan: Plan, work: str) -> dict[str, int]:
     """Return the rows that a workload has in this run, with their sizes."""
     sizes = draw(plan.seed)
     # A backup copies all that earlier rows have stored, so it comes first.
-    rows = EVERYDAY if work == "everyday" else sorted(sizes, key=lambda row: "backup" not in row)
+    rows = _SOME_ROWS.get(work) or sorted(sizes, key=lambda row: "backup" not in row)
     return {row: sizes[row] for row in rows if not plan.rows or {row, *row.split(".")} & set(plan.rows)}
 
 
@@ -58,6 +60,8 @@ def steps(plan: Plan, results: Results) -> Iterator[Step]:
     if lacks_etcd:
         results.remarks.append("etcd was skipped: no server found; run tools/lib/debian-packages install")
     for repetition, works, name in interleaved(CONTENDERS, plan, results):
+        if works == ("grants",) and name != "laila":
+            continue
         if not (lacks_etcd and name == "peer" and PEERS[works[0]] == "etcd"):
             yield repetition, works, name
 
@@ -69,7 +73,7 @@ def do(plan: Plan, works: tuple[str, ...], name: str) -> dict[str, Any]:
     with contextlib.ExitStack() as stack:
         place = Place(stack.enter_context(plan.folder()), free_ports(2 * SERVERS), secrets.token_hex(32))
         address = ""
-        if PEERS[work] != "etcd":
+        if work in ("postgres", "s3"):
             # The variable keeps the server's data off tmpfs.
             server = replace(plan, build=None).start(facts, "call_server", work, LAILA_TEST_THOROUGH="1")
             address = stack.enter_context(server).read(_START_TIMEOUT)["address"]
@@ -86,7 +90,12 @@ def rows_of(results: Results, work: str) -> list[Row]:
     for metric, times in results.values.get("laila", {}).items():
         if metric.startswith(f"{work}."):
             row = partial(Row, metric.partition(".")[2], statistics.median(times.values()))
-            if ratios := results.ratios("laila", metric, "peer"):
+            if work == "grants":
+                with_secret = results.all("laila", metric.replace("grants.", "secret.", 1))
+                rows.append(
+                    row(PEERS[work], [time / with_secret[repetition] for repetition, time in times.items()])
+                )
+            elif ratios := results.ratios("laila", metric, "peer"):
                 rows.append(row(PEERS[work], ratios))
             else:
                 rows.append(row("--against", results.ratios("laila", metric, older_build.NAME)))
@@ -123,6 +132,6 @@ GROUP = Group(
     bars=(),
     steps=steps,
     do=do,
-    on_request=("nodes", "postgres", "s3"),
+    on_request=("nodes", "postgres", "s3", "grants"),
     ranking=ranking,
 )

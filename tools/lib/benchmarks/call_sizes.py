@@ -22,6 +22,8 @@ _VALUE = Inputs("bytes", (16, 200), (20_000, 90_000))
 _LIST = Inputs("entries", (5, 20), (200, 600))
 _PREFIX = Inputs("entries", (20, 60), (2000, 4000))
 _NAME = Inputs("characters", (8, 12), (14, 18))
+_VERSIONS = Inputs("versions", (2, 4), (8, 11))
+_FEW = Inputs("names", (3, 9), (30, 60))
 _MEGABYTE = (800_000, 1_200_000)
 
 CALLS = {
@@ -52,6 +54,20 @@ CALLS = {
     "command_lock": _NAME,
     "command_results": _LIST,
     "command_backup": _PREFIX,
+    "earlier_version": _VALUE,
+    "history": _VERSIONS,
+    "revert": _VALUE,
+    "artifact_names": _FEW,
+    "rerun_task": _VALUE,
+    "remove_task": _VALUE,
+    "async_earlier_version": _VALUE,
+    "embedded_put": _VALUE,
+    "embedded_get": _VALUE,
+    "command_applications": _PREFIX,
+    "command_largest": _PREFIX,
+    "command_locks": _FEW,
+    "command_artifacts": _FEW,
+    "command_credential": _NAME,
 }
 EVERYDAY = (
     "put.small",
@@ -71,6 +87,13 @@ EVERYDAY = (
     "program.small",
 )
 """The fifteen rows whose geometric mean is the headline."""
+WITH_GRANTS = (
+    *(row for row in EVERYDAY if row != "program.small"),
+    "update.small",
+    "artifact.small",
+    "task.small",
+)
+"""The rows in which a client with grants is compared with one that has the secret."""
 
 
 def draw(seed: int) -> dict[str, int]:

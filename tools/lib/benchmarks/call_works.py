@@ -6,6 +6,7 @@ A workload fills the store, and then yields its call again and again. What it do
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import itertools
 import os
 import queue
@@ -14,7 +15,7 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -26,25 +27,33 @@ Timed = Iterator[Callable[[], object]]
 MIN_CALLS = 3
 LISTED_SIZE = 100  # bytes of each value in a list or under a prefix
 _FILL_BATCH = 1000
+_MAX_VERSIONS = 11  # the current one, and those that a store keeps by default
+_MAX_CREDENTIAL_NAME = 40
 _TIMEOUT = 60.0
 _numbers = itertools.count()
 _loop = asyncio.Runner()
 
 
-def milliseconds(calls: Timed, seconds: float) -> float:
-    """Return the median time of a workload's calls. A first one is left out, unless it has taken all the time."""
-    times: list[float] = []
+def milliseconds(workloads: Sequence[Timed], seconds: float) -> list[float]:
+    """Return the median time of each workload's calls. They take turns, so that noise slows all of them alike.
+
+    A first call is left out, unless it has taken all the time.
+    """
+    times: list[list[float]] = [[] for _ in workloads]
+    turns = list(zip(workloads, times, strict=True))
     began = time.perf_counter()
-    while len(times) <= MIN_CALLS or time.perf_counter() < began + seconds:
-        call = next(calls)
-        called = time.perf_counter()
-        call()
-        times.append(time.perf_counter() - called)
-        if len(times) == 1:
-            if times[0] > 10 * seconds:
-                return 1000 * times[0]
+    while len(times[0]) <= MIN_CALLS or time.perf_counter() < began + seconds:
+        for calls, taken in turns:
+            call = next(calls)
+            called = time.perf_counter()
+            call()
+            taken.append(time.perf_counter() - called)
+        turns.reverse()
+        if len(times[0]) == 1:
+            if times[0][0] > 10 * seconds:
+                return [1000 * taken[0] for taken in times]
             began = time.perf_counter()
-    return 1000 * statistics.median(times[1:])
+    return [1000 * statistics.median(taken[1:]) for taken in times]
 
 
 def _name(length: int = 0) -> str:
@@ -263,11 +272,125 @@ def command_backup(client: Calls, count: int) -> Timed:
         yield partial(client.command, "backup", "create", _name())
 
 
+def _replaced(client: Calls, size: int, versions: int = 2) -> tuple[str, str]:
+    """Save versions of an artifact, and return its name and the text of the first."""
+    client.require_repairs()
+    name = _name()
+    texts = [client.create_artifact(name, os.urandom(size // 2).hex()) for _ in range(versions)]
+    return name, texts[0]
+
+
+def _artifacts(client: Calls, count: int) -> tuple[str, list[str]]:
+    """Save artifacts, and return their prefix and their names."""
+    client.require_repairs()
+    prefix = _name()
+    names = [f"{prefix}{number:06}" for number in range(count)]
+    for name in names:
+        client.create_artifact(name, name)
+    return prefix, names
+
+
+def _finished(client: Calls, size: int) -> str:
+    client.require_repairs()
+    name = _name()
+    client.run_tasks([name], "x" * size)
+    return name
+
+
+def earlier_version(client: Calls, size: int) -> Timed:
+    name, text = _replaced(client, size)
+    return itertools.repeat(_expecting(text, client.load_version, name, 1))
+
+
+def async_earlier_version(client: Calls, size: int) -> Timed:
+    name, text = _replaced(client, size)
+    return itertools.repeat(_expecting(text, _awaited, client.load_version_async, name, 1))
+
+
+def history(client: Calls, versions: int) -> Timed:
+    name, _ = _replaced(client, LISTED_SIZE, versions)
+    return itertools.repeat(_expecting(min(versions, _MAX_VERSIONS), client.count_versions, name))
+
+
+def revert(client: Calls, size: int) -> Timed:
+    name, _ = _replaced(client, size)
+    for current in itertools.count(2):
+        yield _expecting(current + 1, client.revert, name, current - 1)
+
+
+def artifact_names(client: Calls, count: int) -> Timed:
+    prefix, names = _artifacts(client, count)
+    return itertools.repeat(_expecting(names, client.artifact_names, prefix))
+
+
+def rerun_task(client: Calls, size: int) -> Timed:
+    while True:
+        yield _expecting(True, client.rerun_task, _finished(client, size))
+
+
+def remove_task(client: Calls, size: int) -> Timed:
+    while True:
+        yield _expecting(True, client.remove_task, _finished(client, size))
+
+
+def embedded_put(client: Calls, size: int) -> Timed:
+    client.require_repairs()
+    return put(client.embedded(_name()), size)
+
+
+def embedded_get(client: Calls, size: int) -> Timed:
+    client.require_repairs()
+    return get(client.embedded(_name()), size)
+
+
+def command_applications(client: Calls, count: int) -> Timed:
+    client.require_repairs()
+    _filled(client, count)
+    return itertools.repeat(_expecting(True, lambda: b"\nbench " in client.command("applications")))
+
+
+def command_largest(client: Calls, count: int) -> Timed:
+    client.require_repairs()
+    _filled(client, count)
+    return itertools.repeat(_expecting(21, lambda: client.command("largest").count(b"\n")))
+
+
+def command_locks(client: Calls, count: int) -> Timed:
+    client.require_repairs()
+    prefix = _name()
+    with contextlib.ExitStack() as holds:
+        for number in range(count):
+            holds.enter_context(client.lock(f"{prefix}{number}"))
+        while True:
+            yield _expecting(count, lambda: client.command("locks").count(prefix.encode()))
+
+
+def command_artifacts(client: Calls, count: int) -> Timed:
+    prefix, _ = _artifacts(client, count)
+    return itertools.repeat(
+        _expecting(count + 1, lambda: client.command("artifact", "ls", prefix).count(b"\n"))
+    )
+
+
+def command_credential(client: Calls, length: int) -> Timed:
+    """Create a credential and revoke it."""
+
+    def cycle(name: str) -> None:
+        client.issue_credential(name)
+        check(b"revoked" in client.command("credential", "revoke", name), "it was not revoked")
+
+    client.require_repairs()
+    while True:
+        yield partial(cycle, _name(min(length, _MAX_CREDENTIAL_NAME)))
+
+
 WORKS: dict[str, Callable[[Calls, int], Timed]] = {
     work.__name__: work
     for work in (
         put, get, update, put_list, get_list, list_prefix, read_prefix, remove_prefix, lock, watch, artifact, task,
         async_put, async_get, async_update, async_prefix, async_lock, async_watch, async_artifact, async_result,
         program, command_put, command_get, command_list, command_lock, command_results, command_backup,
+        earlier_version, async_earlier_version, history, revert, artifact_names, rerun_task, remove_task, embedded_put,
+        embedded_get, command_applications, command_largest, command_locks, command_artifacts, command_credential,
     )
 }  # fmt: skip

@@ -1,4 +1,4 @@
-"""The calls of `laila.connect`, and the commands. It also runs on 0.1.0, which has no calls for a prefix."""
+"""The calls of `laila.connect`, and the commands. It also runs on 0.1.0, which lacks some of them."""
 
 from __future__ import annotations
 
@@ -15,7 +15,9 @@ from laila.maif import create_maif
 from .call_contender import Calls
 from .works import check
 
+APPLICATION = "bench"
 _HAS_PREFIXES = "prefix" in inspect.signature(laila.remember).parameters
+_HAS_REPAIRS = hasattr(laila.DistributedAgent, "rerun_task")
 
 
 def _reversed(value: bytes) -> bytes:
@@ -23,10 +25,10 @@ def _reversed(value: bytes) -> bytes:
 
 
 class LailaCalls(Calls):
-    """The store and the credential come from the environment."""
+    """By default, the store and the credential come from the environment."""
 
-    def __init__(self) -> None:
-        self._cluster: Any = laila.connect()
+    def __init__(self, address: str | None = None, secret: str | None = None) -> None:
+        self._cluster: Any = laila.connect(address, secret=secret)
 
     @cached_property
     def _agent(self) -> Any:
@@ -77,6 +79,39 @@ class LailaCalls(Calls):
         for name in names:
             check(self._agent.claim_task(name), "a new task could not be claimed")
             self._agent.publish_result(name, {"text": result})
+
+    def require_repairs(self) -> None:
+        if not _HAS_REPAIRS:
+            raise NotImplementedError
+
+    def load_version(self, name: str, version: int) -> Any:
+        return self._cluster.artifacts.load(name, version=version).texts[0]
+
+    async def load_version_async(self, name: str, version: int) -> Any:
+        return (await self._cluster.artifacts.load_async(name, version=version)).texts[0]
+
+    def count_versions(self, name: str) -> int:
+        return len(self._cluster.artifacts.history(name))
+
+    def revert(self, name: str, version: int) -> Any:
+        return self._cluster.artifacts.revert(name, version).sequence
+
+    def artifact_names(self, prefix: str) -> Any:
+        return self._cluster.artifacts.names(prefix)
+
+    def rerun_task(self, name: str) -> Any:
+        return self._agent.rerun_task(name)
+
+    def remove_task(self, name: str) -> Any:
+        return self._agent.remove_task(name)
+
+    def embedded(self, directory: str) -> Calls:
+        return LailaCalls(f"./{directory}")
+
+    def issue_credential(self, name: str) -> str:
+        if not self._cluster.address.startswith("laila://"):
+            raise NotImplementedError
+        return self.command("credential", "create", name, "--write", APPLICATION).decode().strip()
 
     async def put_async(self, name: str, value: bytes) -> None:
         await self._cluster.memorize(laila.constant(value, nickname=name))
