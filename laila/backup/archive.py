@@ -320,6 +320,13 @@ class BackupReader:
         self.is_confined = trust.trusts(key, certificate or None) is None
         if self.is_confined and not _is_trusted_in(trust, summary.application, key, certificate):
             signer = key.hex()
+            if not certificate:
+                raise UntrustedSigner(
+                    f"{self._location} was made without a secret or credential that may write. Pass --trust {signer}, "
+                    "if `laila backup create` printed this signer",
+                    path=self._location,
+                    signer=signer,
+                )
             raise UntrustedSigner(
                 f"{self._location} was not signed under the current secret. Pass --trust {signer}, if `laila backup "
                 "create` printed this signer. Otherwise confirm it first, on the machine that has the old secret, with "

@@ -22,9 +22,7 @@ def export_credentials(table: Table, summary: BackupSummary) -> None:
     """Add the records that concern a table, which may be an application's part. Raises the errors of the table."""
     try:
         _, records = CredentialRegistry(table.whole).read()
-    except (
-        AccessDenied
-    ):  # a named credential makes this backup, and a restore would ignore its word on others
+    except AccessDenied:  # a named credential makes this backup, and its word on others would not count
         return
     except Corrupt as error:
         summary.missing[CREDENTIALS] = str(error)
@@ -39,15 +37,15 @@ def export_credentials(table: Table, summary: BackupSummary) -> None:
 
 
 def restore_credentials(table: Table, summary: BackupSummary, *, is_whole: bool) -> list[str]:
-    """Merge a backup's records into a table's registry. Return the names of those that are valid afterwards."""
+    """Merge a backup's records into a table's registry. After a whole restore, return the names of all valid ones."""
     records = msgspec.convert(summary.credentials, list[CredentialRecord])
     if not is_whole or table.application:
         records = [record for record in records if record.revoked is not None]
-    if not records:
+    if not (records or is_whole):
         return []
-    saved = {record.text for record in records}
     merged = CredentialRegistry(table.whole).merge(records, replace_damaged=True)
+    if not is_whole:
+        return []
     now = table.time()
-    return sorted(
-        {record.named.name for record in merged if record.text in saved and record.state(now) == "valid"}
-    )
+    valid = [record.named for record in merged if record.state(now) == "valid"]
+    return sorted({named.name for named in valid if table.application in ("", *named.applications)})

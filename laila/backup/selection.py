@@ -134,10 +134,12 @@ class SelectedBackup:
 
     def _lacks(self, name: str) -> str:
         source = self._selection.application
-        where = f"in the application {source!r}" if source else "outside of its applications"
-        if not source and not self._backup.summary.applications:
-            return f"the backup has no artifact, task or entry {name!r}"
-        return f"the backup has no artifact, task or entry {name!r} {where}; {self._applications()}"
+        lacks = f"the backup has no artifact, task or entry {name!r}"
+        if source:
+            return f"{lacks} in the application {source!r}"
+        if self._backup.summary.applications:
+            return f"{lacks} outside of its applications; {self._applications()}"
+        return lacks
 
     def _applications(self) -> str:
         if applications := sorted(filter(None, self._backup.artifact_digests)):

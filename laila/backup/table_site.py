@@ -226,8 +226,8 @@ class ApplicationSite(TableSite):
 
     def application(self, name: str) -> Site:
         raise BadConfig(
-            f"nothing was restored: this backup has applications of its own, such as {name!r}; restore it into an "
-            "address that names no application"
+            f"nothing was restored: this backup has applications of its own, such as {name!r}; choose one with "
+            "--application, or restore all of them into an address that names no application"
         )
 
 

@@ -41,6 +41,7 @@ from laila.cli.storages import (
     NODES_OPTIONS,
     REPLICAS,
     STORAGE_HELP,
+    application_in,
     connected_storage,
     locks_of,
     named_store,
@@ -52,9 +53,9 @@ from laila.cli.storages import (
     store_option,
     values_on_disk,
 )
-from laila.connection.embedded.address import EmbeddedAddress, is_embedded
+from laila.connection.embedded.address import is_embedded
 from laila.connection.node_table import NodeTable
-from laila.connection.opening import directory_of, open_table, split_application
+from laila.connection.opening import directory_of, open_table
 from laila.errors import AlreadyPublished, BadConfig, BadValue, ConditionFailed, Corrupt, LailaError, NotFound
 from laila.peering.policy import Policy
 from laila.pools.base import Pool
@@ -97,6 +98,8 @@ _STORAGE_OPTIONS = (
     option("--without-entries", "only artifacts and tasks, as for a directory or stateless nodes"),
     timeout_option(None, "seconds without progress after which a request to replicas fails (default: 30)"),
 )
+_OFFLINE_CREDENTIALS = "an offline credential that was revoked after the backup may work again: use `laila credential revoke --file`"
+_UNCERTIFIED = "its maker had no secret or credential that may write, so keep the signer: another machine needs it for --trust"
 _SOURCE_OPTIONS = (
     option("SOURCE", "a file, s3://BUCKET/KEY, or - for standard input"),
     option(
@@ -426,6 +429,8 @@ def restore(arguments: argparse.Namespace) -> int:
             f"credentials that are VALID: {', '.join(revived)}. Revoke each one again that you have revoked since "
             f"{when(result['started'])}; see `laila credential list`"
         )
+    if selection.application is None and is_node(named_stores(arguments)[0]):
+        lines.append(_OFFLINE_CREDENTIALS)
     lines += [plain(f"NOT RESTORED {name}: {reason}") for name, reason in unfit.items()]
     if skipped:
         lines.append(f"{skipped:,} entries were NOT restored")
@@ -443,17 +448,13 @@ def restore(arguments: argparse.Namespace) -> int:
 
 def _selection(arguments: argparse.Namespace, backup: VerifiedBackup) -> Selection:
     """Return what to restore. If the address names an application, that is the target, and by default the source."""
-    store = named_stores(arguments)[0]
-    addressed = ""
-    if is_node(store):
-        addressed = NodesAddress.parse(store, DEFAULT_POOL).application
-    elif is_embedded(store):
-        addressed = EmbeddedAddress.parse(store).application
-    elif names_pool(store) and "application=" in store:
-        addressed = split_application(store)[1]
+    addressed = application_in(named_stores(arguments)[0])
     source = arguments.application
     if arguments.renamed is not None and (source is None or addressed):
-        raise BadConfig("--as needs --application, and an address in --store that names no application")
+        raise BadConfig(
+            "--as needs --application, and an address in --store that names no application; for a backup of one "
+            "application, leave out both, and end that address with the new name"
+        )
     if source is None:
         if not arguments.only:
             return Selection()
@@ -545,7 +546,10 @@ def _described(summary: BackupSummary, location: str) -> dict[str, Any]:
         "missing",
         "notes",
     )
-    return {"location": location} | {name: getattr(summary, name) for name in fields}
+    described = {"location": location} | {name: getattr(summary, name) for name in fields}
+    if not summary.certificate:
+        described["notes"] = [*summary.notes, _UNCERTIFIED]
+    return described
 
 
 def _summary_lines(verb: str, summary: dict[str, Any]) -> list[str]:

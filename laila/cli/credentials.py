@@ -61,6 +61,7 @@ _PRINTS = 'print {"name": …, "id": …, "credentials": ["…"]}'
         default=[],
     ),
     option("--expires DURATION", "end it after this time, such as 12h or 90d", type=seconds_argument),
+    option("--additional", "create it although a valid one has this name, as when its grants change"),
     option(
         "--offline",
         "do not contact the nodes, which may not run yet; they record the credential when it is first used. "
@@ -85,10 +86,9 @@ def create(arguments: argparse.Namespace) -> None:
         _described(arguments, _address(arguments).name, 0.0)  # report a mistake before any node is needed
         with _open_pool(arguments) as (pool, table):
             named = _described(arguments, pool, table.time())
-            make_private(
-                sys.stdout, "standard output"
-            )  # its failure must not leave a credential that nobody has
-            CredentialRegistry(table).create(named)
+            # Its failure must not leave a credential that nobody has.
+            make_private(sys.stdout, "standard output")
+            CredentialRegistry(table).create(named, additional=arguments.additional)
     _print_credential(arguments, named, secrets)
 
 

@@ -15,6 +15,7 @@ from laila.cli.output import print_result, show
 from laila.cli.storages import NODES_OPTIONS, connected_storage, named_store, store_option
 from laila.connection.opening import directory_of, is_store_address, open_table
 from laila.coordination.application_table import table_of
+from laila.coordination.credential_registry import CREDENTIALS
 from laila.coordination.held_locks import HeldLock, held_locks
 from laila.coordination.lock_queue import NAMED_LOCKS, LockRequest
 from laila.coordination.survey import ENTRIES, MAX_LARGEST, StoredItem
@@ -34,7 +35,7 @@ _COMMON = (
 _KINDS = {ENTRIES: "entries", ARTIFACTS: "artifacts", TASKS: "tasks", NAMED_LOCKS: "locks"}
 """The spaces whose rows are counted. Those of the others only add to the bytes of one of these."""
 _ITEMS = {ENTRIES: "entry", ARTIFACTS: "artifact", TASKS: "task", NAMED_LOCKS: "lock"}
-_BOOKKEEPING = ("table", CERTIFICATES, RESTORES)
+_BOOKKEEPING = ("table", CERTIFICATES, CREDENTIALS, RESTORES)
 """The spaces that describe the pool itself."""
 _BOOKKEEPING_ROWS = 100
 """How many further items `largest` asks for, because it leaves out those of these spaces."""

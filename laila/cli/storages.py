@@ -93,6 +93,21 @@ def names_pool(text: str) -> bool:
     )
 
 
+def application_in(store: str) -> str:
+    """Return the application that an argument names, or "". Raises BadConfig."""
+    from laila.connection.embedded.address import EmbeddedAddress, is_embedded
+    from laila.connection.opening import split_application
+    from laila.replication.addresses import DEFAULT_POOL, NodesAddress, is_node
+
+    if is_node(store):
+        return NodesAddress.parse(store, DEFAULT_POOL).application
+    if is_embedded(store):
+        return EmbeddedAddress.parse(store).application
+    if names_pool(store) and "application=" in store:
+        return split_application(store)[1]
+    return ""
+
+
 @contextlib.contextmanager
 def open_storage(text: str, *, create: bool = False) -> Iterator[Storage]:
     """Yield the pool that an argument names. A directory and the address of nodes stay as they are.

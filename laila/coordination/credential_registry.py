@@ -83,14 +83,20 @@ class CredentialRegistry:
         (row,) = self._table.get([KEY])
         return (None, []) if row is None else (row.version, decode(row.value))
 
-    def create(self, named: NamedCredential) -> None:
-        """Record a new credential. Raises ConditionFailed if a valid one has its name, and LimitExceeded."""
+    def create(self, named: NamedCredential, *, additional: bool = False) -> None:
+        """Record a new credential. Raises LimitExceeded, and ConditionFailed for a name in use unless `additional`."""
         now = self._table.time()
         for _ in range(_MAX_CONFLICTS):
             version, records = self.read()
             others = [record for record in records if record.text != named.text]
-            if any(record.named.name == named.name and record.state(now) == "valid" for record in others):
-                raise ConditionFailed(f"{named} exists already; revoke it first, or choose another name")
+            in_use = any(
+                record.named.name == named.name and record.state(now) == "valid" for record in others
+            )
+            if in_use and not additional:
+                raise ConditionFailed(
+                    f"{named} exists already; choose another name, or to replace it without an outage, pass "
+                    "--additional and then revoke the old one by its id"
+                )
             if self._write(version, _merged(records, [CredentialRecord(named.text, now)]), records):
                 return
         raise self._busy()

@@ -9,7 +9,16 @@ import threading
 import time
 from collections.abc import Iterator
 
-from laila.errors import BadConfig, Closed, LailaError, MixedReplicas, NotLeader, QuorumLost, UnknownService
+from laila.errors import (
+    AccessDenied,
+    BadConfig,
+    Closed,
+    LailaError,
+    MixedReplicas,
+    NotLeader,
+    QuorumLost,
+    UnknownService,
+)
 from laila.net.owners import NetworkOwner, network_of
 from laila.replication import timeouts
 from laila.replication.addresses import Replicas, addresses_of, is_node, replicas_command
@@ -57,7 +66,7 @@ def refusing_pools(client: Client) -> Iterator[None]:
     """If the block fails because the client's address names a pool, raise BadConfig with the right address."""
     try:
         yield
-    except UnknownService, QuorumLost:
+    except UnknownService, AccessDenied, QuorumLost:
         refuse_pools(client)
         raise
 

@@ -28,7 +28,7 @@ from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 from laila.errors import BadConfig
 from laila.trust.grants import NamedCredential
 from laila.trust.keyring import Role, role_of
-from laila.trust.secret import NAMED_PREFIX, named_in
+from laila.trust.secret import NAMED_PREFIX, named_in, with_checksum
 
 SCHEME = b"laila peering authority, version 1"
 _INFO = {Role.NODE: b"ed25519 seed", Role.WRITE: b"write seed", Role.READ: b"read seed"}
@@ -114,7 +114,7 @@ def credential(secret: str, holder: Holder) -> str:
         authority = application_authority(secret, application)
         assert authority is not None
         keys.append(authority.private_bytes_raw() if application in holder.writable else _public(authority))
-    return ".".join([NAMED_PREFIX + holder.text, *(key.hex() for key in keys)])
+    return with_checksum(".".join([NAMED_PREFIX + holder.text, *(key.hex() for key in keys)]))
 
 
 @functools.lru_cache(maxsize=4096)
@@ -151,7 +151,7 @@ def _public(key: Ed25519PrivateKey) -> bytes:
 
 def _keys_in(credential: str) -> list[bytes]:
     named = named_in(credential)
-    keys = credential.removeprefix(NAMED_PREFIX + named.text) if named else credential
+    keys = credential.removeprefix(NAMED_PREFIX + named.text).rpartition(".")[0] if named else credential
     return list(map(bytes.fromhex, keys.split(".")[1:]))
 
 

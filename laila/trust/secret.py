@@ -9,6 +9,7 @@ are also accepted during a rotation. Wherever a program only dials, a credential
 from __future__ import annotations
 
 import functools
+import hashlib
 import math
 import os
 import re
@@ -36,9 +37,14 @@ MIN_BITS = 80
 NAMED_PREFIX = "laila-named."
 CREDENTIAL_PREFIXES = ("laila-read.", "laila-write.", NAMED_PREFIX)
 _CREDENTIAL = re.compile(r"laila-(read|write)(\.[0-9a-f]{64}){3}")
-_NAMED = re.compile(r"laila-named\.((?:[^.]+\.){4}[^.]+)((?:\.[0-9a-f]{64})+)")
+_NAMED = re.compile(r"laila-named\.((?:[^.]+\.){4}[^.]+)((?:\.[0-9a-f]{64})+)\.[0-9a-f]{8}")
+_MENTIONS_CREDENTIAL = re.compile(r"laila-(read|write|named)\.\S*[0-9a-f]{64}")
 _KEYS_BESIDE_GRANTS = 4
 _ADVICE = "make one with `laila secret new` (or uuid.uuid4().hex) and give it to all nodes as a file"
+_NOT_AS_PRINTED = (
+    "the credential is cut short, altered or has extra characters; give one line as laila has printed it, without "
+    "white space, quotes or comments"
+)
 _COMMON_WORDS = re.compile(
     r"pass(word|wort|phrase)|secret|letmein|qwert|asdf|admin|welcome|changeme|change-me|example|laila|hunter2|"
     r"dragon|monkey|master|summer|winter|default|123456|abcdef|correct.?horse|hello|test(ing)?[^0-9a-f]",
@@ -77,12 +83,9 @@ def check_secret(secret: object) -> str:
     """Return the secret if it is strong. Raises WeakSecret, which never shows the secret."""
     if not isinstance(secret, str) or not secret:
         raise WeakSecret(f"no shared secret was given; {_ADVICE}")
-    if secret.strip().startswith(CREDENTIAL_PREFIXES):
+    if secret.strip().startswith(CREDENTIAL_PREFIXES) or _MENTIONS_CREDENTIAL.search(secret):
         if not (_CREDENTIAL.fullmatch(secret) or named_in(secret)):
-            raise WeakSecret(
-                "the credential is cut short or has extra characters; give one line as laila has printed it, "
-                "without white space"
-            )
+            raise WeakSecret(_NOT_AS_PRINTED)
         return secret
     reason = weakness(secret)
     if reason is not None and weakness(secret.strip()) is None:
@@ -92,11 +95,16 @@ def check_secret(secret: object) -> str:
     return secret
 
 
+def with_checksum(line: str) -> str:
+    """Complete a named credential. No node would notice a mistyped key that it only signs artifacts with."""
+    return f"{line}.{hashlib.sha256(line.encode()).hexdigest()[:8]}"
+
+
 @functools.lru_cache(maxsize=64)
 def named_in(secret: str) -> NamedCredential | None:
     """Return the name and the grants of a valid named credential, and None for anything else."""
     match = _NAMED.fullmatch(secret)
-    if match is None:
+    if match is None or not secret.isascii() or secret != with_checksum(secret.rpartition(".")[0]):
         return None
     from laila.trust import grants  # short commands with the secret do not load it
 
@@ -118,9 +126,14 @@ def read_secrets(path: Path, *, optional: bool = False) -> list[str]:
     try:
         secrets = [check_secret(line.strip()) for line in text.splitlines() if line.strip()]
     except WeakSecret as error:
-        raise BadConfig(f"{path}: {error}") from None
+        raise BadConfig(
+            f"{path}: {_NOT_AS_PRINTED if _MENTIONS_CREDENTIAL.search(text) else error}"
+        ) from None
     if not secrets and not optional:
-        raise BadConfig(f"{path} is empty; fill it with `laila secret new > {shlex.quote(str(path))}`")
+        raise BadConfig(
+            f"{path} is empty; fill it with a credential or the cluster's secret, or for a new cluster with "
+            f"`laila secret new > {shlex.quote(str(path))}`"
+        )
     return secrets
 
 

@@ -59,13 +59,23 @@ def test_a_restore_keeps_revocations_and_names_the_credentials_that_it_brings_ba
         backup(site, "create", file)
         site.credentials("revoke", "after")
         later = site.create("later", "--read", "shop")
-        assert json.loads(backup(site, "restore", file, "--json"))["credentials"] == ["shop"]
-        assert site.states() == {"shop": "valid", "before": "revoked", "after": "revoked", "later": "valid"}
+        offline = site.create("offline", "--read", "shop", "--offline")
+        site.credentials("revoke", "--file", str(offline))
+        assert json.loads(backup(site, "restore", file, "--json"))["credentials"] == ["later", "shop"]
+        assert {name for name, state in site.states().items() if state == "revoked"} == {
+            "before",
+            "after",
+            "offline",
+        }
 
         for node in site.running:
             lose_disk(node)
         start(site.running)
-        assert "credentials that are VALID: after, shop. Revoke each" in backup(site, "restore", file)
+        with site.connect("shop", offline) as cluster:  # as its holder would, to the blank nodes
+            assert cluster.keys().data == []
+        restored = backup(site, "restore", file)
+        assert "credentials that are VALID: after, offline, shop. Revoke each" in restored
+        assert "an offline credential that was revoked after the backup may work again" in restored
         assert signed_in(site, "shop", shop) == signed_in(site, "shop", after) == "shop"
         assert signed_in(site, "shop", credential(site.group.secret, Role.READ)) == "shop"
         assert_untrusted_elsewhere(site, "shop")
@@ -104,3 +114,12 @@ def test_a_credential_backs_up_only_its_application(kind, tmp_path):
         backup(site, "restore", file, *options, application="again")
         assert signed_in(site, "again") == "shop"
         assert_untrusted_elsewhere(site, "again")
+
+        reader = "--secret-file", site.create("reader", "--read", "shop")
+        assert "keep the signer" in backup(
+            site, "create", tmp_path / "read", *options, *reader, application="shop"
+        )
+        (tmp_path / "operator").rename(tmp_path / "second operator")
+        assert "made without a secret or credential that may write" in site.run(
+            "backup", "verify", str(tmp_path / "read"), code=1
+        )

@@ -21,6 +21,7 @@ from laila.errors import (
 from laila.trust.authorities import credential
 from laila.trust.grants import NamedCredential
 from laila.trust.keyring import Role
+from laila.trust.secret import with_checksum
 from tests.node.replicated_nodes import Balancer, address_of, hide, leader_first, text
 from tests.node.secured_nodes import secured_nodes
 from tests.support.waiting import wait_until
@@ -190,9 +191,38 @@ def test_a_signature_counts_only_in_its_application(site, role):
 
 
 def test_an_altered_credential_is_refused(site):
-    wider = site.reporting.read_text().strip().replace("r=shop", "w=shop")
+    wider = with_checksum(site.reporting.read_text().rpartition(".")[0].replace("r=shop", "w=shop"))
     with site.connect("shop", wider) as shop, pytest.raises(AuthenticationFailed, match="was altered"):
         shop.keys().wait()
+
+
+def test_a_downloaded_artifact_is_verified_for_its_application(site):
+    file = str(site.group.folder / "first.maif")
+    site.run("artifact", "get", "first", file, "--store", f"{site.address}/shop")
+    verify = ("artifact", "verify", file)
+    assert "--application" in site.run(*verify, code=1)
+    assert "GOOD" in site.run(*verify, "--application", "shop")
+    assert "BAD" in site.run(*verify, "--application", "reports", code=1)
+    only_shop = site.create("verifier", "--read", "shop")
+    assert "GOOD" in site.run(*verify, "--secret-file", str(only_shop))
+
+
+def test_the_status_of_a_pool_advises_the_address_of_its_replicas(site):
+    if site.kind == "replicas":
+        options = "--store", f"{site.address}/shop", "--secret-file", str(site.reporting)
+        assert "/store/shop" in site.run("replicas", "status", *options, code=2)
+        assert "/store/shop" in site.run("replicas", "history", "first", *options, code=2)
+
+
+def test_a_name_gets_a_second_credential_only_on_request(site):
+    first = json.loads(site.credentials("create", "grows", "--read", "shop", "--json"))
+    wider = ("create", "grows", "--write", "shop")
+    assert "--additional" in site.credentials(*wider, code=1)
+    second = site.credentials(*wider, "--additional").strip()
+    site.credentials("revoke", first["id"])
+    assert site.credentials("show", "grows").strip() == second
+    with site.connect("shop", second) as shop:
+        assert shop.artifacts.exists("first")
 
 
 def test_a_credential_needs_a_pool_that_all_nodes_share(site):

@@ -50,10 +50,11 @@ def test_a_revocation_ends_links_watches_and_locks_and_nothing_else(site):
         assert [next(watch).data for watch in watches] == [0, 0]
         watches.append(one.artifacts.watch("never", timeout=60))
         waiting = [threads.submit(next, watch) for watch in watches]
+        waiting.append(threads.submit(one.wait_for, "never", timeout=60))
         site.credentials("revoke", "gone")
         for future in waiting:
             with pytest.raises(CredentialRevoked, match="'gone' was revoked"):
-                future.result(60)
+                future.result(10)  # by itself, a wait reads again after 20 s
         assert hold.wait_lost(60)
         with pytest.raises(CredentialRevoked):
             one.keys().wait()

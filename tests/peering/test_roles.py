@@ -127,7 +127,9 @@ def test_nobody_accepts_a_listener_with_a_credential(
     monkeypatch.setattr(tcp, "role_of", lambda secret: Role.NODE)
     impostor = node(new, "impostor", credential(SECRET, role))
     for secret in (READ, WRITE, SECRET):
-        with pytest.raises(AuthenticationFailed, match="does not share this secret"):
+        with pytest.raises(
+            AuthenticationFailed, match=r"does not (share this secret|accept this credential)"
+        ):
             dial(new(), impostor, secret)
 
 

@@ -27,7 +27,8 @@ no function for HMAC or for public keys. All keys are passed in hex.
   {{- end -}}
   {{- $text := printf "%s.cluster.%d.0.%s" .name (.grants.generation | default 1 | int) (join "," $grants) -}}
   {{- $own := include "laila.hmac" (list $key (printf "credential %s\x01" $text)) -}}
-  laila-named.{{ $text }}.{{ $public }}.{{ $seeds.named }}.{{ $own }}.{{ join "." $keys }}
+  {{- $line := list "laila-named" $text $public $seeds.named $own (join "." $keys) | join "." -}}
+  {{ $line }}.{{ sha256sum $line | trunc 8 }}
 {{- end -}}
 {{- end }}
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import contextlib
 import os
 from collections.abc import Callable
 from dataclasses import asdict
@@ -15,11 +16,13 @@ from laila.artifacts.contents import VALUE_TYPE
 from laila.cli.command import Command, command, option, trust_options
 from laila.cli.identity import optional_secret
 from laila.cli.output import print_result, trust_set, when
-from laila.cli.storages import values_on_disk
+from laila.cli.storages import STORE_ENV, application_in, values_on_disk
 from laila.errors import ArtifactError, BadConfig, NotFound, StorageError
 from laila.servers.store_argument import StoreArgument
 from laila.stores.shared.certificate_file import CertificateFile
 from laila.system.display.formatting import plain, quantity, size, table
+from laila.system.name_rules import check_application_name
+from laila.trust.secret import named_in
 
 _EXAMPLES = """\
 examples:
@@ -31,7 +34,12 @@ examples:
 
 def _action(name: str, text: str, view: Callable[[Artifact, bool, str], View]) -> Command:
     any_signer = option("--any-signer", "accept a file of any signer, although this command has a secret")
-    options = option("FILE", "the artifact"), *trust_options(), any_signer
+    application = option(
+        "--application NAME",
+        f"also trust the named credentials that may write it (default: that of {STORE_ENV}, or the credential's "
+        "only one)",
+    )
+    options = option("FILE", "the artifact"), *trust_options(), application, any_signer
     declare = command(text[0].upper() + text[1:] + ".", _EXAMPLES, *options, name=name, summary=text)
     return declare(partial(_run, view))
 
@@ -41,7 +49,7 @@ def _run(view: Callable[[Artifact, bool, str], View], arguments: argparse.Namesp
     trust = _trust(arguments)
     if trust is not None:
         store = Path(arguments.file).parent
-        trust = trust.with_certificate_source(
+        trust = trust.for_application(_application(arguments)).with_certificate_source(
             CertificateFile(store).read, StoreArgument(str(store.absolute()))
         )
     try:
@@ -60,6 +68,9 @@ def _run(view: Callable[[Artifact, bool, str], View], arguments: argparse.Namesp
     verdict = _verdict(artifact, findings, trust)
     extra, title, lines = view(artifact, intact, verdict)
     output = [f"{plain(arguments.file)}: {title or verdict}", *_lines(findings), *lines]
+    is_untrusted = any(finding.kind == "untrusted" for finding in findings)
+    if is_untrusted and trust is not None and trust.authorities and not trust.application:
+        output.append("if it was signed with a named credential, name its application with --application")
     if view is _verify:
         output[0] = f"{'BAD ' if findings else 'GOOD'}  {output[0]}"
     print_result(arguments, {**_summary(artifact, findings, intact), **extra}, "\n".join(output))
@@ -79,6 +90,18 @@ def _trust(arguments: argparse.Namespace) -> TrustSet | None:
             "LAILA_SECRET_FILE is empty, as if a variable were not set; name a file, or pass --any-signer"
         )
     return trust_set(arguments, secret)
+
+
+def _application(arguments: argparse.Namespace) -> str:
+    """Return the application for which a file is verified. The file itself names none."""
+    if arguments.application is not None:
+        return check_application_name(arguments.application)
+    with contextlib.suppress(BadConfig):  # this command uses no store, so an invalid address does not stop it
+        if os.environ.get(STORE_ENV) and (addressed := application_in(os.environ[STORE_ENV])):
+            return addressed
+    secret = optional_secret(arguments)
+    named = None if secret is None else named_in(secret.own)
+    return named.applications[0] if named is not None and len(named.applications) == 1 else ""
 
 
 def _report_unreadable(arguments: argparse.Namespace, error: ArtifactError) -> int:

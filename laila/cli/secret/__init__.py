@@ -261,6 +261,8 @@ def _rotation_lines(result: dict[str, Any]) -> Iterator[str]:
         yield "  until then such a node cannot rejoin, and accepts the old secret whenever it runs"
     if result["credentials"]:
         yield f"the new credentials are in {', '.join(result['credentials'])}"
+    yield "any other copy of a credential is now refused; `laila credential list` has the named ones, and"
+    yield "  `laila credential show NAME` prints a new copy"
     yield f"the old secret, under which earlier backups are signed, was written to {result['old_secret_file']}"
     yield "to restore such a backup, pass --trust and its signer; this command, on this machine, confirms the signer:"
     yield f"  laila backup verify BACKUP --also-accept {result['old_secret_file']}"

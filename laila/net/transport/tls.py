@@ -419,4 +419,5 @@ def _unknown_credential(where: str, credential: str, *, is_own_cluster: bool) ->
     return (
         f"{where} does not accept {named or 'this credential'}, which is from before a rotation of the secret, or for "
         "another cluster; ask whoever runs the cluster for a current one"
+        + (f", which `laila credential show {named.name}` prints" if named else "")
     )

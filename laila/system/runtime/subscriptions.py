@@ -12,6 +12,7 @@ import threading
 from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Sequence
 from typing import NamedTuple
 
+from laila.errors import Denied
 from laila.system.runtime import forks
 from laila.system.runtime.backoff import doubling
 from laila.system.runtime.clock import SYSTEM
@@ -138,13 +139,17 @@ class Subscriptions:
         pauses = doubling(_FIRST_PAUSE, _MAX_PAUSE)
         while self._continues():
             # If the backend is down, the subscribers' reads report that. If it only forbids the feed, they suffice.
-            with contextlib.suppress(Exception), contextlib.closing(feed(self.by_key.keys())) as batches:
-                for keys in batches:
-                    self.feed_is_live = True
-                    self.notify(keys)
-                    pauses = doubling(_FIRST_PAUSE, _MAX_PAUSE)
-                    if not self._continues():
-                        return
+            with contextlib.suppress(Exception):
+                try:
+                    with contextlib.closing(feed(self.by_key.keys())) as batches:
+                        for keys in batches:
+                            self.feed_is_live = True
+                            self.notify(keys)
+                            pauses = doubling(_FIRST_PAUSE, _MAX_PAUSE)
+                            if not self._continues():
+                                return
+                except Denied:  # some subscribers read only when they are woken
+                    self.notify(self.by_key)
             self.feed_is_live = False
             self._closed.wait(next(pauses))
 
