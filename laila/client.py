@@ -14,7 +14,7 @@ import os
 import socket
 import threading
 import weakref
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -183,6 +183,7 @@ class Connection(MemoryApi, TableSource, Closable):
         identity_dir: str | os.PathLike[str] | None = None,
         timeout: float = MAX_OUTAGE,
     ) -> None:
+        self._uses_variable = address is None
         address = _checked_address(address)
         if isinstance(timeout, bool) or not isinstance(timeout, int | float) or not 0 < timeout < math.inf:
             raise BadConfig(f"timeout must be a positive number of seconds, not {timeout!r}")
@@ -293,6 +294,7 @@ class Connection(MemoryApi, TableSource, Closable):
         In a signal handler or a finalizer that has interrupted a call, it returns at once. A thread then does the work,
         and the program waits for that at its exit.
         """
+        self._uses_variable = False
         dispatcher = self._dispatcher.opened
         is_in_call = deadlines.current() is not None or reentry.is_within("laila.locks")
         if is_in_call or (dispatcher is not None and dispatcher.must_not_wait()):
@@ -313,6 +315,15 @@ class Connection(MemoryApi, TableSource, Closable):
             for part in parts:
                 if part is not None:
                     stack.callback(deadline.run, part.close)
+
+    def _reopen(self, address: str, secret: Secret | None) -> None:
+        """Close everything, and become a connection to another address."""
+        self.close()
+        del _connections[self._token]
+        Connection.__init__(
+            self, address, secret=secret, identity_dir=self._identity_dir, timeout=self.timeout
+        )
+        self._uses_variable = True
 
     def __repr__(self) -> str:
         return f"<Connection {self.address}{' closed' if self._closed else ''}>"
@@ -416,6 +427,32 @@ class Connection(MemoryApi, TableSource, Closable):
 
     def _find_node(self, name: str) -> MemoryApi:
         raise UnknownPeer("a connection chooses its nodes itself; leave out policy=, or use laila.add_peer")
+
+
+@contextlib.contextmanager
+def redirected_to(address: str) -> Iterator[None]:
+    """Move the connections that have their address from LAILA_STORE to a test's store, for the block.
+
+    A module connects when it is imported, so a test would otherwise write to the developer's real store. One that is
+    imported in the block has no other store: it is closed afterwards, until the next such block.
+    """
+    earlier = {
+        connection: (connection._given_address, connection._secret_file or connection._keyring)
+        for connection in list(_connections.values())
+        if connection._uses_variable and not connection._closed
+    }
+    for connection in list(_connections.values()):
+        if connection._uses_variable:
+            connection._reopen(address, None)
+    try:
+        yield
+    finally:
+        for connection in list(_connections.values()):
+            if connection._uses_variable and connection in earlier:
+                connection._reopen(*earlier[connection])
+            elif connection._uses_variable:
+                connection.close()
+                connection._uses_variable = True
 
 
 def _rest_all() -> None:

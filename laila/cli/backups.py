@@ -98,8 +98,14 @@ _STORAGE_OPTIONS = (
     option("--without-entries", "only artifacts and tasks, as for a directory or stateless nodes"),
     timeout_option(None, "seconds without progress after which a request to replicas fails (default: 30)"),
 )
-_OFFLINE_CREDENTIALS = "an offline credential that was revoked after the backup may work again: use `laila credential revoke --file`"
-_UNCERTIFIED = "its maker had no secret or credential that may write, so keep the signer: another machine needs it for --trust"
+_OFFLINE_CREDENTIALS = (
+    "an offline credential that was revoked after the backup may work again; revoke it again with "
+    "`laila credential revoke --file`"
+)
+_UNCERTIFIED = (
+    "it was made without a secret or credential that may write, so keep the signer: another machine needs that "
+    "for --trust"
+)
 _SOURCE_OPTIONS = (
     option("SOURCE", "a file, s3://BUCKET/KEY, or - for standard input"),
     option(

@@ -363,6 +363,7 @@ def laila_clock(_laila_store: tuple[Path, StoreClock]) -> StoreClock:
 def _laila_store(
     tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch
 ) -> Iterator[tuple[Path, StoreClock]]:
+    from laila.client import redirected_to
     from laila.connection.embedded.clock import StoreClock
     from laila.connection.embedded.directory import StoreDirectory
     from laila.connection.retries import MAX_OUTAGE
@@ -370,7 +371,9 @@ def _laila_store(
     directory = StoreDirectory(tmp_path_factory.mktemp("laila-store"))
     directory.create(MAX_OUTAGE)
     monkeypatch.setenv("LAILA_STORE", str(directory.root))
-    yield directory.root, StoreClock.create(directory.clock)
+    clock = StoreClock.create(directory.clock)
+    with redirected_to(str(directory.root)):
+        yield directory.root, clock
     # Each store reserves half a megabyte. A connection that the test has left open may still write there.
     shutil.rmtree(directory.root, ignore_errors=True)
 

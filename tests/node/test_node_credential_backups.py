@@ -121,5 +121,5 @@ def test_a_credential_backs_up_only_its_application(kind, tmp_path):
         )
         (tmp_path / "operator").rename(tmp_path / "second operator")
         assert "made without a secret or credential that may write" in site.run(
-            "backup", "verify", str(tmp_path / "read"), code=1
+            "backup", "verify", str(tmp_path / "read"), code=2
         )

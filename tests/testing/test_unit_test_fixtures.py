@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import math
+import os
+import subprocess
+import sys
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -23,6 +26,43 @@ def test_each_test_has_an_empty_store_that_its_code_finds(laila_connection: Conn
     with laila.connect() as own:
         own.memorize(constant(attempt, nickname="attempt")).wait()
     assert laila_connection.remember("attempt").data == attempt
+
+
+APPLICATION = """
+import laila
+
+cluster = laila.connect()
+
+def count():
+    with cluster.lock("counter"):
+        return cluster.update("counter", lambda number: number + 1, default=0).data
+"""
+ITS_TESTS = """
+import pytest
+import early
+
+def test_before():
+    assert early.count() == 1
+
+@pytest.mark.parametrize("attempt", range(2))
+def test_with_the_fixture(laila_connection, attempt):
+    import late
+
+    assert (early.count(), late.count(), laila_connection.remember("counter").data) == (1, 2, 2)
+
+def test_afterwards():
+    assert early.count() == 2
+"""
+
+
+@pytest.mark.real
+def test_the_global_connection_of_a_module_moves_to_the_store_of_the_test(tmp_path):
+    for name, source in {"early": APPLICATION, "late": APPLICATION, "test_counter": ITS_TESTS}.items():
+        (tmp_path / f"{name}.py").write_text(source)
+    settings = os.environ | {"LAILA_STORE": "./real", "LAILA_STATE_DIR": str(tmp_path / "state")}
+    command = [sys.executable, "-m", "pytest", "-q", "-W", "error"]
+    done = subprocess.run(command, cwd=tmp_path, env=settings, capture_output=True, text=True, timeout=120)
+    assert "4 passed" in done.stdout, done.stdout + done.stderr
 
 
 def test_an_entry_expires(laila_connection: Connection, laila_clock: StoreClock) -> None:
