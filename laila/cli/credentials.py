@@ -18,8 +18,8 @@ from laila.cli.identity import command_connection, command_policy
 from laila.cli.output import address_of, print_result, when
 from laila.cli.storages import NODES_OPTIONS, STORE_ENV, named_store, store_option
 from laila.connection.opening import open_table
-from laila.coordination import revoked_locks
 from laila.coordination.credential_registry import CredentialRecord, CredentialRegistry
+from laila.coordination.lock_queue import REVOCATION_GRACE
 from laila.coordination.table import Table
 from laila.errors import BadConfig, NotFound
 from laila.replication.addresses import DEFAULT_POOL, NodesAddress, is_node
@@ -161,7 +161,7 @@ def list_credentials(arguments: argparse.Namespace) -> None:
 
 @command(
     "Revoke a credential for good. Within about two seconds, all nodes close its links, which ends its calls and\n"
-    f"watches. Its locks end {revoked_locks.GRACE:g} seconds later, so that their holders can stop.\n"
+    f"watches. Its locks end {REVOCATION_GRACE:g} seconds later, so that their holders can stop.\n"
     "What it has written and signed stays. A name stands for all credentials that have it.",
     "examples:\n  laila credential revoke reporting\n  laila credential revoke --file leaked.txt",
     option("[NAME]", "its name, or its id"),

@@ -150,6 +150,12 @@ class NodeTable(Table):
             else:
                 return written
 
+    def is_revocable(self) -> bool:
+        try:
+            return self._nodes().is_revocable
+        except Closed:
+            return False
+
     def revocation(self) -> str:
         try:
             return self._nodes().revocation

@@ -116,7 +116,10 @@ class _Question[T]:
         if self.error is not None:
             max_age = min(max_age, SURVEY_INTERVAL / 2)
         if self._future is None and SYSTEM.now() - self.ended_at >= max_age:
-            self._future = peer.invoke(TABLE_SERVICE, request.to_wire())
+            try:
+                self._future = peer.invoke(TABLE_SERVICE, request.to_wire())
+            except PeerLost:  # its link has just ended, which brings about another survey
+                return
             self._future.add_done_callback(partial(_observe, on_end))
             self._future.detach()
 
@@ -288,6 +291,10 @@ class PoolNodes:
             self._named = {node.address: (node.peer.global_id, SYSTEM.now()) for node in known.nodes}
         self._network.events.observers.add(self._survey_soon)
         self._survey_soon()
+
+    @property
+    def is_revocable(self) -> bool:
+        return self._links.has_named_credential
 
     def require(self, *, create: bool = False, compared: bool = False) -> View:
         """Return a view through which calls can be made. Waits briefly for the first answers. Raises their errors.

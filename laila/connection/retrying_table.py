@@ -128,6 +128,9 @@ class RetryingTable(Table):
             return written
         return self._own_version(RowWrite(key, version, value, summary), doubts)
 
+    def is_revocable(self) -> bool:
+        return self._table.is_revocable()
+
     def revocation(self) -> str:
         return self._table.revocation()
 

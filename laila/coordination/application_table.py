@@ -114,6 +114,9 @@ class ApplicationTable(Table):
     def put(self, key: str, version: str | None, value: Buffer = b"", summary: bytes = b"") -> str | None:
         return self._table.put(self._key(key), version, value, summary)
 
+    def is_revocable(self) -> bool:
+        return self._table.is_revocable()
+
     def revocation(self) -> str:
         return self._table.revocation()
 

@@ -33,6 +33,12 @@ MAX_CALLS = 256
 """The most calls that are submitted together."""
 WANTED_EXCLUSIVELY = b"x"
 """The summary of a lock's row while an exclusive request is in its queue."""
+REVOCATION_GRACE = 10.0
+"""Seconds that the holder of a revoked credential gets to stop. No lease of the default length outlasts them."""
+MARKED_ID = 16
+"""The bytes of an id that a node has marked with a named credential. Clients choose shorter ones."""
+_OWN_PART = 10
+"""The last bytes of a client's id, which it keeps when it is marked."""
 _MAX_TTL = 86400.0
 _MAX_TOMBSTONES = 1000
 TOKENS_PER_SECOND = 1_000_000
@@ -122,6 +128,16 @@ class Submission(Protocol):
 HasExpired = Callable[[LockRequest], bool]
 
 
+def marked(id: bytes, credential_id: str) -> bytes:
+    """Return the id under which a request of a named credential is stored."""
+    return bytes.fromhex(credential_id) + id[-_OWN_PART:].rjust(_OWN_PART, b"\0")
+
+
+def _is_same_request(one: bytes, other: bytes) -> bool:
+    """A program may move to another credential while it holds a lock, and its next renewal then has another mark."""
+    return one[-_OWN_PART:] == other[-_OWN_PART:] and (one == other or MARKED_ID in (len(one), len(other)))
+
+
 @dataclass(slots=True)
 class LockQueue:
     """The requests for one lock in order of arrival. Those at its head hold the lock.
@@ -153,7 +169,7 @@ class LockQueue:
         return LockQueue(self.requests.copy(), self.token, self.abandoned, self.tombstones.copy())
 
     def find(self, id: bytes) -> LockRequest | None:
-        return next((request for request in self.requests if request.id == id), None)
+        return next((request for request in self.requests if _is_same_request(request.id, id)), None)
 
     def position_for(self, arrived: float | None) -> int:
         """Return the index at which a request joins that has waited since a Unix time, or that is new."""
@@ -176,7 +192,7 @@ class LockQueue:
             self._leave(call, now)
         elif (request := self.find(call.id)) is not None:
             self.requests[self.requests.index(request)] = msgspec.structs.replace(
-                request, expires=now + call.ttl
+                request, id=call.id, expires=now + call.ttl
             )
         elif call.action != "renew" and call.id not in self.tombstones and len(self.requests) < MAX_REQUESTS:
             request = LockRequest(

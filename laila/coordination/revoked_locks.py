@@ -11,15 +11,11 @@ from itertools import batched
 import msgspec
 
 from laila.coordination.application_table import application_key
-from laila.coordination.lock_queue import LOCK_SPACES, WANTED_EXCLUSIVELY, LockCall, LockRequest
+from laila.coordination.lock_queue import LOCK_SPACES, MARKED_ID, WANTED_EXCLUSIVELY, LockCall, LockRequest
 from laila.coordination.lock_rows import decode_queue, encode_queue
 from laila.coordination.table import StoredRow, Table
 from laila.trust.grants import NamedCredential
 
-GRACE = 10.0
-"""Seconds that a holder gets to stop. No lease of the default length outlasts them, even if its holder is cut off."""
-_MARKED_ID = 16
-"""The bytes of a marked id. Clients choose shorter ones."""
 _BATCH = 256
 
 
@@ -38,7 +34,7 @@ def _remove_requests(table: Table, key: str, row: StoredRow, named: NamedCredent
     """Return False if the row has changed meanwhile."""
 
     def is_revoked(request: LockRequest) -> bool:
-        return len(request.id) == _MARKED_ID and request.id.hex().startswith(named.id)
+        return len(request.id) == MARKED_ID and request.id.hex().startswith(named.id)
 
     try:
         queue = decode_queue(row.value)

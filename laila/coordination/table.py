@@ -230,6 +230,10 @@ class Table(Closable):
         """Make a call on this table, and repeat it during an outage if the table does so with its own."""
         return call()
 
+    def is_revocable(self) -> bool:
+        """Return whether this process reaches the table with a named credential."""
+        return False
+
     def revocation(self) -> str:
         """Return why this process's credential has ended, or "" unless a node has said so. It never waits."""
         return ""

@@ -247,8 +247,10 @@ class LeasedRequests:
     Waiters are served in order of arrival, readers together. A waiter loses its position when its lease expires.
     """
 
-    def __init__(self, service: LeaseBackend) -> None:
+    def __init__(self, service: LeaseBackend, max_interval: Callable[[], float] = lambda: math.inf) -> None:
+        """`max_interval` returns the most seconds between two renewals, however long a lease is."""
         self._service = service
+        self._max_interval = max_interval
         self._clock = service.clock
         self._active = ActiveRequests[LeasedHold](service.clock)
         self._pending: dict[Callable[[float], None], float] = {}
@@ -284,7 +286,7 @@ class LeasedRequests:
     def _renew_in_time(self, lease: Lease) -> None:
         """Renew a new hold early if its lease began before it did. Otherwise `wait_lost` could give a false alarm."""
         age = lease.ttl * VALID_FRACTION - lease.remaining
-        self._renewer.wake(max(0.0, lease.ttl / RENEWALS_PER_LEASE - age))
+        self._renewer.wake(max(0.0, min(lease.ttl / RENEWALS_PER_LEASE, self._max_interval()) - age))
 
     def withdraw(self, request: LeasedHold) -> None:
         """Remove the request from the server now, or later if the server does not respond. Does not raise."""
@@ -338,6 +340,7 @@ class LeasedRequests:
         """Renew the leases and retry the pending removals. Return the seconds until the next call."""
         service = self._service
         timeout = min(service.settings.timeout, service.ttl / RENEWALS_PER_LEASE)
+        interval = min(service.ttl / RENEWALS_PER_LEASE, self._max_interval())
         began = self._clock.boot()
         for request in self._active.snapshot():
             request.release_if_orphaned()
@@ -345,9 +348,9 @@ class LeasedRequests:
             service.renew(self._active.snapshot(), timeout)
             self._flush_pending(timeout)
         except LockUnavailable:
-            return min(service.ttl / (RENEWALS_PER_LEASE * 4), service.settings.timeout)
+            return min(interval / 4, service.settings.timeout)
         # A lease counts from the request, so a slow response must not delay the next renewal.
-        return max(0.0, began + service.ttl / RENEWALS_PER_LEASE - self._clock.boot())
+        return max(0.0, began + interval - self._clock.boot())
 
     def _flush_pending(self, timeout: float) -> None:
         for remove, until in self._pending.copy().items():

@@ -34,6 +34,7 @@ from laila.connection.opening import open_table
 from laila.coordination.lock_queue import (
     MAX_CALLS,
     NAMED_LOCKS,
+    REVOCATION_GRACE,
     LockAnswers,
     LockCall,
     LockRequest,
@@ -209,7 +210,11 @@ class TableService(LockService):
         self._after_fork()
 
     def _after_fork(self) -> None:
-        self.leases = LeasedRequests(self)
+        self.leases = LeasedRequests(self, self._max_renewal_interval)
+
+    def _max_renewal_interval(self) -> float:
+        """A renewal moves a hold to the program's new credential, before the revocation of the old one ends it."""
+        return REVOCATION_GRACE / RENEWALS_PER_LEASE if self.table.is_revocable() else math.inf
 
     @property
     def ttl(self) -> float:

@@ -23,6 +23,7 @@ from functools import partial
 from laila.coordination import revoked_locks
 from laila.coordination.application_table import ApplicationTable
 from laila.coordination.credential_registry import CredentialRecord, CredentialRegistry
+from laila.coordination.lock_queue import REVOCATION_GRACE
 from laila.coordination.table import Table
 from laila.errors import CredentialRevoked, LailaError, PeerLost, Unreachable
 from laila.stores import rows
@@ -178,7 +179,7 @@ class RegistryWatch:
                 continue
             self._ended.add(text)
             if (record.revoked or record.named.expires) > now - _LONGEST_LEASE and record.named.writable:
-                call_later(revoked_locks.GRACE, partial(self._start_ending_locks, record.named))
+                call_later(REVOCATION_GRACE, partial(self._start_ending_locks, record.named))
 
     def _start_ending_locks(self, named: NamedCredential) -> None:
         """Many locks take long, and the copy must stay current meanwhile."""
@@ -196,7 +197,7 @@ class RegistryWatch:
                 "could not end the locks of a credential",
                 extra={"credential": named.name, "reason": str(error)},
             )
-            call_later(revoked_locks.GRACE, partial(self._start_ending_locks, named))
+            call_later(REVOCATION_GRACE, partial(self._start_ending_locks, named))
 
 
 def _utc(seconds: float) -> str:

@@ -13,7 +13,6 @@ Whatever is not listed here is refused, so a new operation or service is closed 
 
 from __future__ import annotations
 
-import hashlib
 from collections.abc import Sequence
 from typing import Any
 
@@ -77,12 +76,13 @@ def check_upload(named: NamedCredential, pool: str | None, *, is_row: bool) -> N
 
 def with_marked_locks(named: NamedCredential, request: TableRequest) -> TableRequest:
     """Return the calls on locks with ids that begin with the credential's. Clients ignore the ids in answers."""
+    from laila.coordination.lock_queue import marked  # a node without locks does not load it
+
     calls = []
     for call in request.calls:
         match call:
             case [action, key, bytes(id), *rest] if id:
-                marked = bytes.fromhex(named.id) + hashlib.blake2b(id, digest_size=10).digest()
-                calls.append([action, key, marked, *rest])
+                calls.append([action, key, marked(id, named.id), *rest])
             case [action, *_] if action != "inspect":
                 raise named.refusal("make a request for a lock that has no id")
             case _:

@@ -1,5 +1,6 @@
 """The end of a named credential on real nodes: by a command or by its expiry, and for good."""
 
+import json
 import signal
 from concurrent.futures import ThreadPoolExecutor
 
@@ -9,6 +10,7 @@ from test_node_rotation import rotate
 from laila import Policy, constant
 from laila.connection.opening import open_table
 from laila.coordination import credential_registry
+from laila.coordination.lock_rows import decode_queue
 from laila.errors import AuthenticationFailed, CredentialRevoked, LailaError, UntrustedSigner
 from laila.replication import protocol
 from laila.replication.links import Call
@@ -137,6 +139,31 @@ def test_a_revocation_outlasts_a_restart_and_a_rotation(site):
         table.put("artifacts@other/before", None, row.value, row.summary)
     with site.connect("other") as other, pytest.raises(UntrustedSigner):
         other.artifacts.load("before")
+
+
+@pytest.mark.parametrize("first", ["named", "general"])
+def test_a_held_lock_moves_to_the_new_credential(site, first):
+    file = site.create(f"holder-{first}", "--write", "shop")
+    if first == "general":
+        file.write_text(site.run("secret", "credential", "write"))
+    ttl = 3600 if first == "named" else 4  # only a named credential renews more often than its lease needs
+    with (
+        site.connect("shop", file) as shop,
+        site.connect("") as operator,
+        open_table(operator) as table,
+        shop.lock(f"moves-{first}", ttl=ttl) as hold,
+    ):
+        new = json.loads(site.credentials("create", f"successor-{first}", "--write", "shop", "--json"))
+        file.write_text(new["credentials"][0])
+
+        def holder():
+            (name,) = [name for name in table.names("locks@shop") if name.endswith(f"moves-{first}")]
+            (request,) = decode_queue(table.get([f"locks@shop/{name}"])[0].value).requests
+            return request
+
+        wait_until(lambda: holder().id.hex().startswith(new["id"]))
+        assert (holder().token, hold.lost) == (hold.token, False)
+        hold.check()
 
 
 def test_a_program_moves_to_a_new_credential_in_its_file(site):

@@ -33,7 +33,7 @@ from laila.trust.secret import new_secret, read_secret
 _METADATA = ".laila"
 _FORMAT = f"{_METADATA}/format"
 _POOL_FORMAT = ".format"
-_NO_CONTENT = ("lost+found", ".DS_Store")
+_NO_CONTENT = ("lost+found", ".DS_Store", ".gitkeep")
 _PAUSE = 0.005
 _SCRATCH_TIMEOUT = 30.0
 
@@ -62,6 +62,11 @@ class StoreDirectory:
             if not self.root.parent.is_dir():
                 raise BadConfig(
                     f"there is no directory {self.root.parent}; correct the address, or create that directory first"
+                )
+            if has_store(self.root.parent):
+                raise BadConfig(
+                    f"{self.root.parent} is an embedded store; for an application in it, write "
+                    f"{self.root.parent}?application={self.root.name}"
                 )
             if not self.root.exists():
                 require_mounted(self.root)

@@ -189,3 +189,12 @@ def test_a_pickle_creates_no_store_on_another_machine(here: Path) -> None:
     gc.collect()
     with pytest.raises(NotFound, match="no embedded store"):
         pickle.loads(pickled)  # noqa: S301
+
+
+def test_an_application_after_a_slash_makes_no_store_inside_the_store(here):
+    (here / "data").mkdir()
+    (here / "data/.gitkeep").touch()
+    laila.connect("./data").close()
+    with pytest.raises(BadConfig, match=r"write .*/data\?application=shop"):
+        laila.connect("./data/shop")
+    assert not (here / "data/shop").exists()
