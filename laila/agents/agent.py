@@ -61,7 +61,7 @@ from laila.errors import (
 )
 from laila.stores.shared.store_locks import StoreLocks
 from laila.system.files.volume_verdict import VolumeGuard
-from laila.system.name_rules import check_name
+from laila.system.name_rules import check_name, check_name_prefix
 from laila.system.runtime.clock import SYSTEM, Clock
 from laila.system.runtime.forks import unlocked_in_child
 from laila.system.runtime.interrupts import clean_up
@@ -827,6 +827,7 @@ class DistributedAgent(AgentDirectory):
                 raise BadValue(
                     f"prefix= takes the beginning of the names of the tasks to remove, not {prefix!r}"
                 )
+            check_name_prefix(prefix)
             return self._remove_named(
                 [name for name in self._storage.logs.task_ids() if name.startswith(prefix)]
             )

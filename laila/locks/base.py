@@ -627,6 +627,10 @@ class LockService(Closable):
     def _inspect(self, lock: Lock) -> tuple[Holder | None, str]:
         """Return the exclusive holder, or None and a description of any shared holders. Raises LockUnavailable."""
 
+    def _revocation(self) -> str:
+        """Return why this process's credential has ended, or "" unless a node has said so."""
+        return ""
+
     @abstractmethod
     def _disconnect(self) -> None:
         """Close connections and descriptors. Called once, after all holds were released."""

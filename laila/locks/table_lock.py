@@ -249,6 +249,9 @@ class TableService(LockService):
             return None, f"{holder}, shared"
         return holder, ""
 
+    def _revocation(self) -> str:
+        return self.table.revocation()
+
     def _disconnect(self) -> None:
         self.leases.close()
         self.table.close()

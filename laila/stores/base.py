@@ -19,7 +19,7 @@ from laila.locks.callers import in_thread
 from laila.stores import retention
 from laila.stores.expiry_sweep import Expiring, ExpirySweep, remove_all_expired
 from laila.system.closable import Closable
-from laila.system.name_rules import check_name
+from laila.system.name_rules import check_name, check_name_prefix
 from laila.system.runtime import deadlines
 from laila.system.runtime.activity import Abandoned, Activity
 from laila.system.runtime.clock import SYSTEM
@@ -230,7 +230,7 @@ class Store(Closable):
         self._require_open()
         if not isinstance(prefix, str):
             raise BadValue(f"a prefix must be a string, not {type(prefix).__name__}")
-        names = self._engine.names(prefix)
+        names = self._engine.names(check_name_prefix(prefix))
         if not names:
             return names
         expiring = [name for name in self._engine.expiring() if name.startswith(prefix)]

@@ -48,6 +48,16 @@ def check_name(kind: str, name: object) -> str:
     return name
 
 
+def check_name_prefix(prefix: str) -> str:
+    """Return the beginning of some names. Raises BadName if it only looks like one, and so would match nothing."""
+    if not unicodedata.is_normalized("NFC", prefix):
+        raise BadName(
+            f"no name begins with {prefix[:80]!a}, because its letters are decomposed; convert it with "
+            "unicodedata.normalize('NFC', …)"
+        )
+    return prefix
+
+
 def is_name(text: str) -> bool:
     """Whether `check_name` accepts a name."""
     return not _problem(text)

@@ -93,3 +93,11 @@ def test_the_longest_nickname_fits_on_replicas(laila_connection: Connection) -> 
         store_and_find(application, constant(1, nickname=longest))
         with pytest.raises(errors.LimitExceeded, match=f"use {limit[0].removeprefix('nicknames of ')}"):
             store_and_find(application, constant(1, nickname=f"{longest}x"))
+
+
+def test_a_decomposed_prefix_is_refused_like_such_a_name(laila_connection):
+    laila_connection.artifacts.create("\u00e9cole.1", "text")
+    with pytest.raises(errors.BadName, match="decomposed"):
+        laila_connection.artifacts.names("e\u0301cole.")
+    with pytest.raises(errors.BadName, match="decomposed"):
+        laila_connection.agent().remove_tasks(prefix="e\u0301cole.")

@@ -1,6 +1,7 @@
 """The end of a named credential on real nodes: by a command or by its expiry, and for good."""
 
 import json
+import shlex
 import signal
 from concurrent.futures import ThreadPoolExecutor
 
@@ -18,6 +19,7 @@ from laila.trust.authorities import credential
 from laila.trust.keyring import Role
 from tests.node.replicated_nodes import leader_first, start
 from tests.node.secured_nodes import secured_nodes
+from tests.support.running_nodes import LAILA
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.real
@@ -78,6 +80,16 @@ def test_a_revocation_ends_links_watches_and_locks_and_nothing_else(site):
     ) as new:
         assert new.remember("watched").data == 0
     assert isinstance(refusal(site, gone), CredentialRevoked)
+
+
+def test_a_locked_command_is_told_of_the_revocation(site):
+    file = site.create("scheduler", "--write", "shop")
+    revoke = [*LAILA, "credential", "revoke", "scheduler", "--store", site.address]
+    script = f"{shlex.join(revoke)} --secret-file {site.group.secret_file}; exec sleep 60"
+    options = "--store", f"{site.address}/shop", "--secret-file", str(file)
+    assert "'scheduler' was revoked" in site.run(
+        "lock", "schedule", *options, "--", "sh", "-c", script, code=76
+    )
 
 
 def test_an_expiry_ends_a_link_that_is_open(site):

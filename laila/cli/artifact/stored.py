@@ -33,7 +33,7 @@ from laila.cli.storages import (
 from laila.errors import ArtifactError, BadConfig, ConditionFailed, NotFound
 from laila.system.display.formatting import plain, quantity, size, table
 from laila.system.files.durable_files import reported
-from laila.system.name_rules import check_name
+from laila.system.name_rules import check_name, check_name_prefix
 lazy from laila.cli.application_hints import (
     Hint,
     application_hint,
@@ -134,7 +134,7 @@ def _open_store(arguments: argparse.Namespace, *, create: bool = False) -> Itera
     option("[PREFIX]", "list only the names that begin with this"),
 )
 def ls(arguments: argparse.Namespace) -> None:
-    prefix = arguments.prefix or ""
+    prefix = check_name_prefix(arguments.prefix or "")
     with _open(arguments) as (storage, _):
         count = 0
         for count, artifact in enumerate(_listing(arguments, storage, prefix), 1):

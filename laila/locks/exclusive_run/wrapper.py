@@ -147,6 +147,8 @@ class Wrapper:
             _kill_descendants(unrelated)
             self._notify("the guard process has died, so the command was killed")
             return 128 + signal.SIGKILL
+        if outcome.lock_lost and (revocation := lock.service._revocation()):
+            raise LockLost(f"lock {lock.name!r} was lost, so {command[0]} was stopped: {revocation}")
         if outcome.lock_lost:
             raise LockLost(
                 f"lock {lock.name!r} was lost or could not be renewed in time, so {command[0]} was stopped; start it "
