@@ -12,7 +12,7 @@ from laila.coordination.survey import ENTRIES, StoredItem, Survey, SurveyBuilder
 from laila.coordination.table import FILE_SPACE
 from laila.pools.applications import entry_name
 from laila.pools.ids import APPLICATION_ENTRY, application_entry, split_application_entry
-from laila.replication.client import END, Client
+from laila.replication.client import END, Client, in_snapshot
 from laila.replication.commands import APPLICATION_LABEL, ENTRY, FILE, FILE_SUFFIX, NAME_LABEL, ROW
 from laila.replication.protocol import ANY, Directories, Measure, Measured, after_directory
 from laila.system.runtime.activity import checkpoint
@@ -43,7 +43,7 @@ def _directories(client: Client, prefix: bytes, *, of_labels: bool) -> Iterator[
 def survey_replicas(client: Client, application: str, largest: int) -> Survey:
     """Return what `Table.survey` does, at one revision."""
     requests = _requests(client, application, largest)
-    survey = client.in_snapshot(partial(_measure, client, requests, largest))
+    survey = in_snapshot(client, partial(_measure, client, requests, largest))
     entries = [item.name for item in survey.largest if item.space == ENTRIES]
     rows = client.get([ENTRY + key.encode() for key in entries], values=False) if entries else []
     headers = {

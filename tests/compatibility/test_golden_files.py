@@ -134,7 +134,10 @@ def test_whatever_has_gone_since_the_last_release_has_its_upgrade_step() -> None
     _, current, previous, *_ = re.split(r"^## ", CHANGELOG.read_text(), flags=re.MULTILINE)
     assert current.startswith(f"{VERSION} ")
     steps = current.partition(UPGRADING)[2].partition("\n### ")[0]
-    assert without_a_step(lines(previous.split()[0]) - lines(VERSION), steps) == [], SURFACE
+    kept = lines(VERSION) | {
+        line.replace("=…)", ")") for line in lines(VERSION)
+    }  # a parameter may get a default
+    assert without_a_step(lines(previous.split()[0]) - kept, steps) == [], SURFACE
 
 
 def test_a_break_without_a_step_is_noticed() -> None:

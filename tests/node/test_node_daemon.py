@@ -55,8 +55,8 @@ WRONG: dict[str, tuple[Make, str]] = {
         "is not a UTF-8 text file",
     ),
     "secret a huge file": (
-        lambda n: ["--secret-file", str(n.file("s", "a" * 9999))],
-        "longer than 4096 bytes",
+        lambda n: ["--secret-file", str(n.file("s", "a" * 99_999))],
+        "longer than 16384 bytes",
     ),
     "old secret missing": (
         lambda n: [*good(n), "--also-accept", "/no/old"],

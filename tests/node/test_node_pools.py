@@ -121,7 +121,9 @@ def test_wrong_tables(tmp_path: Path, keys: str, sentence: str) -> None:
         pools_in(tmp_path, f"[pools.a]\n{keys}\n")
 
 
-@pytest.mark.parametrize("content", [b"", b"\n", b"\xff\xfe", b"redis://a redis://b", b"x" * 5000])
+@pytest.mark.parametrize(
+    "content", [b"", b"\n", b"\xff\xfe", b"redis://a redis://b", pytest.param(b"x" * 50_000, id="huge")]
+)
 def test_a_file_without_an_address_is_named_and_not_shown(tmp_path: Path, content: bytes) -> None:
     file = tmp_path / "address"
     file.write_bytes(content)

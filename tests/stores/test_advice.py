@@ -231,7 +231,7 @@ def test_remove_what_is_no_artifact(site: Site) -> None:
 def test_list_the_names_and_create_a_new_artifact(site: Site) -> None:
     write(site)
     with site.store_on("writer") as store:
-        with pytest.raises(ArtifactNotFound, match=r"names\(\) lists"):
+        with pytest.raises(ArtifactNotFound, match=r"names\(\) and .* list"):
             store.load("plans")
         (name,) = store.names()
         removed = artifact_with()
