@@ -34,6 +34,7 @@ _KEY = re.compile(rb"e([^/]+)/(.*)@application_entry|r([^/@]+)@([^/]+)(/.*)", re
 _KEY_RANGE = re.compile(rb"(?:e|r[^/@]+@)([^/]+)/")
 _LABEL_RANGE = re.compile(rb"a([^/]+)/")
 _COMMON_ROWS = tuple(f"r{space}/".encode() for space in COMMON_SPACES)
+_WRITES = (Put, Delete)
 _MAX_SHOWN = 1 << 16
 """A credential can download at least this many of the large values that it was shown last."""
 _WITHOUT_ROWS = frozenset(
@@ -54,6 +55,7 @@ class ReplicaGrants:
         self._named = named
         self._readable = frozenset(application.encode() for application in named.applications)
         self._writable = frozenset(application.encode() for application in named.writable)
+        self._readable_entries = tuple(b"e%b/" % application for application in self._readable)
         self._shown: set[bytes] = set()
         self._shown_earlier: set[bytes] = set()
 
@@ -68,19 +70,22 @@ class ReplicaGrants:
 
     def check_operations(self, operations: Sequence[Operation]) -> None:
         """Raise AccessDenied unless all operations of a transaction, or of one of its parts, are granted."""
+        self._require_readable([operation.key for operation in operations if type(operation) is IfRevision])
+        entries: tuple[bytes, ...] = ()  # how the keys of the last application's entries begin
+        labels = b""
         for operation in operations:
-            if type(operation) is Put:
-                scope = b"a%b/" % self._require_key(operation.key, self._writable)
-                for label in (operation.label, operation.anchor):
-                    if label is not None and not label.startswith(scope):
-                        raise self._named.refusal("give a row the label of another application")
-            elif type(operation) is Delete:
-                self._require_key(operation.key, self._writable)
-            elif type(operation) is IfRevision:
-                self._require_readable([operation.key])
-            else:
-                assert type(operation) is IfNotWritten
+            if type(operation) is IfNotWritten:
                 self._require_range(_LABEL_RANGE, operation.label, operation.label)
+            elif type(operation) is not IfRevision:
+                assert isinstance(operation, _WRITES)
+                if not (operation.key.startswith(entries) and operation.key.endswith(_ENTRY_SUFFIX)):
+                    application = self._require_key(operation.key, self._writable)
+                    entries = (b"e%b/" % application,)
+                    labels = b"a%b/" % application
+                if type(operation) is Put:
+                    for label in (operation.label, operation.anchor):
+                        if label is not None and not label.startswith(labels):
+                            raise self._named.refusal("give a row the label of another application")
         if write_log.is_enabled():
             self._log(operations)
 
@@ -128,7 +133,10 @@ class ReplicaGrants:
     # -- requests --
 
     def _require_readable(self, keys: Iterable[bytes]) -> None:
+        entries = self._readable_entries
         for key in keys:
+            if key.startswith(entries) and key.endswith(_ENTRY_SUFFIX):  # a list has thousands of these
+                continue
             if not key.startswith(_COMMON_ROWS):
                 self._require_key(key, self._readable)
 

@@ -12,9 +12,8 @@ from laila.replication import timeouts
 
 def test_no_class_has_more_than_twelve_public_methods() -> None:
     for found in pkgutil.walk_packages(replication.__path__, "laila.replication."):
-        if (
-            found.name == "laila.replication.pool"
-        ):  # its methods are those that `laila.pools.backend` asks for
+        # Their methods are those that `Backend` and `Table` ask for.
+        if found.name in ("laila.replication.pool", "laila.replication.replica_table"):
             continue
         for name, kind in inspect.getmembers(importlib.import_module(found.name), inspect.isclass):
             public = [one for one, value in vars(kind).items() if inspect.isfunction(value) and one[0] != "_"]
