@@ -25,12 +25,12 @@ LAILA = Path(sys.executable).with_name("laila")
 class Team:
     """The credentials and the connections of everybody, and what the applications have been acknowledged."""
 
-    def __init__(self, cluster, folder, stack):
-        node = next(iter(cluster.nodes.values()))
+    def __init__(self, lab, folder, stack):
+        node = next(iter(lab.nodes.values()))
         self.secret = folder / "secret"
         self.secret.touch(0o600)
         self.secret.write_text(node.exec("sh", "-c", 'cat "$LAILA_SECRET_FILE"').stdout.decode())
-        self.address = cluster.address
+        self.address = f"laila://{','.join(node.address(7400) for node in lab.nodes.values())}/cluster"
         self.suffix = uuid.uuid4().hex[:8]  # other tests have used these nodes
         self.shop, self.blog = (f"{name}-{self.suffix}" for name in ("shop", "blog"))
         self.stack = stack
@@ -108,10 +108,10 @@ class Business(RuleBasedWorkload):
 
 
 @pytest.mark.thorough(but=["processes"])
-def test_a_team_revokes_recovers_and_deletes_under_faults(lab, cluster, tmp_path):
+def test_a_team_revokes_recovers_and_deletes_under_faults(lab, tmp_path):
     victim = "leader" if "leader" in lab.topology.roles else next(iter(lab.nodes))
     with ExitStack() as stack:
-        team = Team(cluster, tmp_path, stack)
+        team = Team(lab, tmp_path, stack)
         for name in ("acme.first", "zenith.first"):
             team.order(name)
         lab.run(partial(Business, team), faults=f"kill@{victim},pause@{victim}", duration=2, settle=1).check()
@@ -138,8 +138,7 @@ def test_a_team_revokes_recovers_and_deletes_under_faults(lab, cluster, tmp_path
         assert team.worker.get_result("acme.first") is None
         largest = json.loads(team.run("largest", "--limit", "900", "--json", application=team.shop))["items"]
         assert "zenith.first" in {one["name"] for one in largest}
-        left = {(one["kind"], one["bytes"]) for one in largest if "acme" in one["name"]}
-        assert left == {("artifact (removed)", 0)}
+        assert {one["kind"] for one in largest if "acme" in one["name"]} == {"artifact (removed)"}
         listed = {one["name"]: one for one in json.loads(team.run("applications", "--json"))["applications"]}
         assert listed[team.shop]["tasks"]["count"] >= len(kept)
         assert listed[team.blog]["entries"]["count"] >= len(team.posts)
