@@ -114,7 +114,7 @@ class Renewed:
     """The result of a renewal of certificates: counts of a store's artifacts and of their signers."""
 
     files: int
-    """Artifacts whose signer is trusted."""
+    """Artifacts whose signer is trusted. Each kept earlier version counts as one."""
     untrusted: int
     """Artifacts that are damaged, unsigned, or signed by a key that no secret makes trusted."""
     signers: int

@@ -181,7 +181,7 @@ def test_applications_share_the_volume_with_the_nodes(tmp_path: Path) -> None:
         assert shell.run(same_program) == "shared\n"
         shell.run("kubectl delete job share")
         shell.follow("Share the volume with an application")
-        assert "maif: 1 signers" in shell.run(
+        assert "maif: 3 signers" in shell.run(  # each run has replaced the artifact, whose versions are kept
             f"{node} laila secret renew --store /mnt/shared --also-accept /dev/stdin <old"
         )
 
