@@ -2,6 +2,8 @@
 
 import asyncio
 import itertools
+import json
+import time
 from functools import partial
 from types import SimpleNamespace
 
@@ -11,6 +13,7 @@ from laila.errors import BadConfig
 from laila.lab.report.recheck import recheck
 from laila.lab.run.plan import Plan
 from laila.lab.run.rules import method_client
+from laila.lab.run.rules.runner import RULE_INTERVAL
 from laila.testing import (
     Lab,
     Model,
@@ -258,3 +261,24 @@ def test_a_replay_can_waive_conditions_but_nothing_else(lab):
     assert not lab.run(Unmet).check(sometimes=False).ok
     with pytest.raises(AssertionError, match="booked twice"):
         lab.run(Unmet, faults="drop-reply:match=book@gateway/store").check(sometimes=False)
+
+
+def test_rules_keep_their_pace_during_a_kill_and_each_operation_counts_once(lab):
+    evaluated = []
+
+    class Watched(RuleBasedWorkload):
+        @operation
+        def work(self):
+            pass
+
+        @always
+        def holds(self):
+            evaluated.append(time.monotonic())
+
+    result = lab.run(Watched, faults="kill:for=0.1@gateway")
+    assert len(evaluated) <= 3 + (evaluated[-1] - evaluated[0]) / RULE_INTERVAL
+    lines = (result.folder / "history.jsonl").read_text().splitlines()
+    recorded = sum(json.loads(line).get("what") == "invoke" for line in lines)
+    assert result.result.sentence.startswith(f"{recorded:,} operations through")
+    assert f"of {recorded:,} operations judged again" in recheck(result.folder).text
+    assert any(step.detail.startswith(f"{recorded} operations judged") for step in result.result.steps)

@@ -12,13 +12,14 @@ import json
 import re
 from collections import defaultdict
 from collections.abc import Hashable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from operator import attrgetter
 from typing import Any
 
 from laila.lab.checkers.operations import FAIL, Op, hashable, short, times
 from laila.lab.checkers.verdict import SOMETIMES, Explanation, Judgement, Verdict, conclude
 from laila.lab.checkers.wing_gong import IMPOSSIBLE, ModelCall, search
+from laila.system.display.formatting import quantity
 from laila.system.grouping import grouped
 
 ALWAYS = "always"
@@ -32,6 +33,8 @@ MISTAKE = ", in the workload's own code"
 """The end of an error such as a NameError. It may hide a violation, as in the message of an assertion."""
 _SHOWN = 4
 """The maximum number of operations that an explanation shows besides the offender."""
+_WELL_TRIED = 5
+"""An operation with fewer successful calls is named in the verdict."""
 _MAX_MESSAGE = 400
 _MIN_IDENTIFIER = 6
 """The shortest string that is looked for in a message. A shorter one may appear there by coincidence."""
@@ -103,8 +106,13 @@ def judge_operation(name: str, ops: Sequence[Op]) -> list[Judgement]:
     """Check that an operation succeeded at least once, and that none of its assertions failed."""
     calls = [op for op in ops if op.op == f"{name}()"]
     reason = f"every call failed, the last with {calls[-1].error}" if calls else "it was never called"
-    succeeded = any(op.ok for op in calls)
-    judgements = [conclude(SOMETIMES, f"{name} succeeds", len(calls), reason="" if succeeded else reason)]
+    successes = sum(op.ok for op in calls)
+    judgement = conclude(SOMETIMES, f"{name} succeeds", len(calls), reason="" if successes else reason)
+    if 0 < successes < _WELL_TRIED:
+        judgement = replace(
+            judgement, remark=f"{name} was hardly tried: only {quantity(successes, 'call')} succeeded"
+        )
+    judgements = [judgement]
     if failed := [op for op in calls if op.ok and op.error]:
         judgements.append(_violation(ALWAYS, name, f"an assertion of {name} failed", failed, ops))
     elif mistake := _first_mistake(calls):

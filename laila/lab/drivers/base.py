@@ -136,6 +136,9 @@ class Driver(abc.ABC):
     def describe(self) -> dict[str, str]:
         """Describe the environment for the report: versions, images and machines."""
 
+    def hand_over(self) -> None:  # noqa: B027  most nodes need nothing of the lab to keep running
+        """Have the nodes run on without a controller, as those of a persistent lab do. Raises LabError."""
+
     @abc.abstractmethod
     def close(self) -> None:
         """Close this object's connections. The nodes keep running."""

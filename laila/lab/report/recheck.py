@@ -138,7 +138,7 @@ def _text(
     differing: Sequence[str],
     why: str,
 ) -> str:
-    operations = sum(judgement.operations for judgement in judgements)
+    operations = run.result.judged_operations
     lines = [f"{result.verdict.value}: {len(judgements)} histories of {operations:,} operations judged again"]
     if run.interrupted:
         lines.append("the run was interrupted, so in-flight operations are missing and there is no verdict")

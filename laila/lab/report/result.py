@@ -306,6 +306,12 @@ class RunResult:
         return [*self.errors_without_faults, *others]
 
     @property
+    def judged_operations(self) -> int:
+        """The number of the trial's operations in the history. Several checkers may judge each of them."""
+        in_trial = sum(sum(outcomes.values()) for outcomes in self.trial_operations.values())
+        return in_trial or sum(self.operations.values())
+
+    @property
     def _promises_sentence(self) -> str:
         """The sentence for a run that kept all its promises under faults; otherwise empty."""
         if {row["verdict"] for row in self.promise_verdicts} != {RunVerdict.OK.value}:
@@ -325,10 +331,9 @@ class RunResult:
             f"; {judgement['remark']}" for judgement in self.judgements if judgement.get("remark")
         )
         kinds = counted(str(fault["what"]) for fault in self.faults)
-        operations = sum(int(judgement["operations"]) for judgement in self.judgements)
         during = f"under faults ({kinds})" if kinds else "without faults"
         nodes = quantity(len(self.nodes), "node")
-        return f"{operations:,} operations through {nodes} were answered correctly {during}: {checks}."
+        return f"{self.judged_operations:,} operations through {nodes} were answered correctly {during}: {checks}."
 
     @property
     def _caveats(self) -> str:

@@ -249,7 +249,9 @@ class ObjectClient(Client):
             if self._hangs:
                 break
         late = f"invoke({op}) did not return within {limit:g} s"
-        reply = replace(unknown(late), died=f"{late}: give the client's own requests a shorter timeout")
+        setting = "the workload's `timeout`" if op.endswith("()") else "`op_timeout` in `System.thresholds`"
+        advice = f"give the client's own requests a shorter timeout, or if it needs longer, raise {setting}"
+        reply = replace(unknown(late), died=f"{late}: {advice}")
         return _answer_all(requests, lambda invocation, timeout: reply, reply)
 
     @property
@@ -562,8 +564,8 @@ class ClientProcess:
     def pause_before(self, seconds: float, refused: bool) -> None:
         if refused:
             seconds = max(seconds, REFUSAL_DELAY)
-        elif self.workload.full_speed and seconds <= MAX_SKIPPED_PAUSE:
-            return
+        elif self.workload.full_speed and seconds <= MAX_SKIPPED_PAUSE and not self.client_id.observer:
+            seconds *= self.workload.pause_at_full_speed
         if seconds:
             (time.sleep if self.over.is_set() else self.over.wait)(seconds)
 

@@ -269,7 +269,8 @@ class LabController(Closable):
         self.driver.run = run_registry.make_persistent(self.driver.run)
         self._closed = True
         self._watchdog.close()
-        self.driver.close()
+        with closing(self.driver):
+            self.driver.hand_over()
 
     # -- between runs
 

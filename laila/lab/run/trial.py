@@ -43,6 +43,9 @@ from laila.system.runtime.threads import PollingLock, in_threads
 
 PROGRESS_TIMEOUT = 60.0
 """Seconds to wait for clients to make progress: enough to give up on one that does not start, and start another."""
+_IF_SLOW = (
+    "; if they are only slow, give the workload more clients, or raise `heal_within` in `System.thresholds`"
+)
 _MIN_OPERATIONS_IN_FAULT = 3
 """The operations that must start during a fault. Few, since a client that waits for a paused node starts no other."""
 POLL_INTERVAL = 0.02
@@ -478,7 +481,7 @@ class Trial:
                     raise LabError(
                         f"{phase}: only {count} operations of the workload {workload.name} in "
                         f"{self.progress_timeout:g} s, and {needed} are needed for a verdict"
-                        f"{self._last_failure()}"
+                        f"{self._last_failure() or _IF_SLOW}"
                     )
                 time.sleep(POLL_INTERVAL)
 

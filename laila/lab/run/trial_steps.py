@@ -291,5 +291,5 @@ def verdict_of(workload: str, client_kind: str, context: StepContext) -> str:
     if undecided := [str(judgement) for judgement in judgements if judgement.verdict is Verdict.UNKNOWN]:
         raise LabError("; ".join(undecided)[:500])
     names = ", ".join(dict.fromkeys(judgement.check for judgement in judgements)) + format_remarks(judgements)
-    count = sum(judgement.operations for judgement in judgements)
+    count = sum(context.trial.operations.get(workload, {}).values())
     return f"{count} operations judged: {names}{format_excuses(judgements)}"

@@ -91,6 +91,8 @@ class Workload(abc.ABC):
     full_speed = False
     """A node is about to die. Clients skip short pauses, and a script may prefer writes, since only those can be lost.
     """
+    pause_at_full_speed = 0.0
+    """The part of a short pause that is left at full speed."""
     paused = False
     """Whether clients other than observers wait before their next operation."""
     faults_active = False

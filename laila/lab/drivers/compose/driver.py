@@ -101,6 +101,9 @@ class ComposeDriver(ContainerDriver):
     def describe(self) -> dict[str, str]:
         return self._source.describe()
 
+    def hand_over(self) -> None:
+        self._source.hand_over()
+
     def close(self) -> None:
         self._source.close()
         super().close()

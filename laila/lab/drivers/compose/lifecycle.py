@@ -91,6 +91,18 @@ class OwnedServices(ContainerSource):
     def release(self) -> list[str]:
         return self._project.release()
 
+    def hand_over(self) -> None:
+        """The engine restarts no container that was killed or stopped through it, so a fault still keeps one down."""
+        for service, name in self._node_names.items():
+            policy, _, attempts = (
+                self._project.services[service].get(compose_file.RESTART, "no").partition(":")
+            )
+            if policy != "no" and (container := self.find(name)) is not None:
+                wanted = {"Name": policy, "MaximumRetryCount": int(attempts or 0)}
+                self._engine.request(
+                    f"give {name} its restart policy", partial(container.update, restart_policy=wanted)
+                )
+
     def close(self) -> None:
         self._health_events.close()
 

@@ -22,6 +22,9 @@ class ContainerSource(abc.ABC):
     def release(self) -> list[str]:
         """Restore the containers that outlive the run to their original state. Returns the failures."""
 
+    def hand_over(self) -> None:  # noqa: B027  the engine restarts attached containers anyway
+        """Leave the restarts of the nodes to the engine."""
+
     def close(self) -> None:  # noqa: B027  not every source has something to close
         """End what this process does in the background."""
 

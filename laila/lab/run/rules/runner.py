@@ -29,6 +29,7 @@ from laila.lab.checkers.verdict import SOMETIMES, Judgement
 from laila.lab.history.client_errors import in_code
 from laila.lab.run.client import Client, ObjectClient, describe_error
 from laila.lab.run.node import Node
+from laila.lab.run.rules.choices import Choices
 from laila.lab.run.rules.definition import (
     OPERATION,
     ClientState,
@@ -96,6 +97,7 @@ class RuleRunner(Workload):
 
     summary = "its rules hold"
     ops = ()
+    pause_at_full_speed = 0.25  # the pause may protect a system that would not bear more
 
     def __init__(self, instance: RuleBasedWorkload, test_name: str, *, overtime: bool = False) -> None:
         self._instance = instance
@@ -114,10 +116,11 @@ class RuleRunner(Workload):
         model = self._class.model
         self._rule_set = RuleSet(tuple(self._operations), tuple(rules), reference_to(model) if model else "")
         self._states: dict[tuple[str, int], ClientState] = {}
+        self._choices: dict[tuple[str, int], Choices] = {}
         self._decided: set[RuleSpec] = set()
         self._overtime = OVERTIME * overtime
         self._in_flight: dict[str, tuple[float, str, dict[str, Any]]] = {}
-        """By client, when its current operation begins, its name and its arguments."""
+        """By client, when its current operation begins, its name and its arguments. Repetitions are left out."""
         self._checked = threading.Event()
         self._checked.set()
         self._is_set_up = False
@@ -145,7 +148,7 @@ class RuleRunner(Workload):
         state = self._states[client_id.node, client_id.number]
         state.rng = rng
         current_client.set(state)
-        yield from self._observe() if client_id.observer else self._operate(client_id.name, rng)
+        yield from self._observe() if client_id.observer else self._operate(client_id, rng)
 
     def check_without_load(self) -> None:
         if rules := self._rules(EVENTUALLY):
@@ -176,34 +179,38 @@ class RuleRunner(Workload):
 
     # -- operations
 
-    def _operate(self, client: str, rng: random.Random) -> Script:
+    def _operate(self, client_id: ClientId, rng: random.Random) -> Script:
         """Choose operations for as long as any precondition holds. The client starts over when its script ends."""
+        weights = {name: declaration.weight for name, declaration in self._operations.items()}
+        choices = self._choices.setdefault((client_id.node, client_id.number), Choices(weights))
         pause = 0.0
         while names := self._enabled():
-            (name,) = rng.choices(names, [self._operations[name].weight for name in names])
-            arguments = {
-                parameter: source(self._instance) if callable(source) else rng.choice(source)
-                for parameter, source in self._operations[name].arguments.items()
-            }
-            if stalled := self._stalled(names):
+            if stalled := self._stalled([name for name in names if choices.may_repeat(name)]):
                 name, arguments = stalled
+                choices.note_repetition(name)
                 pause = 0.0
+            else:
+                name = choices.operation(names, rng)
+                arguments = {
+                    key: source(self._instance) if callable(source) else choices.value(name, key, source, rng)
+                    for key, source in self._operations[name].arguments.items()
+                }
+                self._in_flight[client_id.name] = time.monotonic() + pause, name, arguments
             recorded = {parameter: to_json(value) for parameter, value in arguments.items()}
-            self._in_flight[client] = time.monotonic() + pause, name, arguments
             try:
                 yield Invocation(f"{name}()", "", recorded or None, self._class.timeout, arguments, pause)
             finally:
-                self._in_flight.pop(client, None)
+                self._in_flight.pop(client_id.name, None)
             pause = rng.uniform(0, 2 * self._class.pause)
 
-    def _stalled(self, enabled: Sequence[str]) -> tuple[str, dict[str, Any]] | None:
+    def _stalled(self, allowed: Sequence[str]) -> tuple[str, dict[str, Any]] | None:
         """Return an operation like one that is held up, once for each: a race needs two that touch the same data.
 
         Arguments that are chosen from a sequence are the same. Generated ones are new.
         """
         for client, (since, name, arguments) in self._in_flight.copy().items():
             sources = self._operations[name].arguments
-            can_collide = name in enabled and not all(map(callable, sources.values()))
+            can_collide = name in allowed and not all(map(callable, sources.values()))
             if can_collide and time.monotonic() > since + STALLED:
                 self._in_flight.pop(client, None)
                 fresh = {key: source(self._instance) for key, source in sources.items() if callable(source)}
