@@ -18,6 +18,7 @@ from laila.lab.drivers.compose.file import Table
 from laila.lab.topology import ComposeSpec
 from laila.promises.credentials import command_for, flaw_of, holder_by_name, refusal_of
 from laila.promises.inventory import FileReview
+from laila.replication.addresses import SCHEME
 from laila.system.files.text_files import decode
 from laila.trust.keyring import Role, role_of
 from laila.trust.secret import CREDENTIAL_PREFIXES, check_secret, named_in
@@ -209,7 +210,17 @@ def _review_networks(table: Table, nodes: Collection[str], active: Collection[st
     distant = ""
     for name, service in services.items():
         is_application = any(holder_by_name(secret["source"]) for secret in service.get("secrets") or ())
-        if is_application and networks.isdisjoint(service.get("networks") or ()):
+        own = set(service.get("networks") or ())
+        # It may reach the nodes through a load balancer. The lab dials its address, and finds out.
+        has_bridge = any(
+            own.intersection(other.get("networks") or ())
+            and networks.intersection(other.get("networks") or ())
+            for other in services.values()
+        )
+        is_dialed = name in active and any(
+            (value or "").startswith(SCHEME) for value in (service.get("environment") or {}).values()
+        )
+        if is_application and networks.isdisjoint(own) and not (has_bridge and is_dialed):
             distant = f"the service {name} shares no network with the nodes"
             if name in active and not has_other_way and not service.get("network_mode"):
                 return f"{distant}; add {' or '.join(sorted(networks))} to its `networks`", ""

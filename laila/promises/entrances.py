@@ -30,6 +30,7 @@ def entrances_of(
         for variable, value in given_addresses(application):
             title = f"{variable} of {application.title}"
             try:
+                _require_one_pool(value, nodes)
                 addresses |= {
                     one: f"{one} ({title})" for one in _nodes_in(value, served) if one not in addresses
                 }
@@ -41,6 +42,24 @@ def entrances_of(
                 replace(entrance, addresses=addresses, problem=next(iter(problems), entrance.problem))
             )
     return tuple(entrances or deployment.entrances(ports))
+
+
+def _require_one_pool(value: str, nodes: Mapping[str, Inventory]) -> None:
+    """Raise BadConfig if an address may lead to any of several nodes, and names a pool of which each has its own."""
+    if not value.startswith(SCHEME):
+        return
+    address = NodesAddress.parse(value, "")
+    pools = next(iter(nodes.values())).pools
+    shared = [name for name, pool in pools.items() if pool.is_shared]
+    if address.name not in pools or address.name in shared or not shared:
+        return
+    own_hosts = {split_address(node.advertise)[0] for node in nodes.values() if node.advertise}
+    own_names = {*nodes, *(node.name for node in nodes.values())}
+    host = address.nodes[0].rpartition(":")[0] or address.nodes[0]
+    if len(address.nodes) > 1 or not (host in own_hosts or host.partition(".")[0] in own_names):
+        raise BadConfig(
+            f"it may lead to any node, and each has its own pool {address.name}; name the pool {shared[0]}, or one node"
+        )
 
 
 def _nodes_in(value: str, served: set[str]) -> list[str]:

@@ -80,6 +80,8 @@ class LailaSession(SystemSession):
         """The limits that the deployment sets for each node, as far as the lab has raised them."""
         self.findings: dict[str, Any] = {}
         """What the steps have measured, as JSON for the report."""
+        self.caveats: list[str] = []
+        """The sentences, without their periods, with which steps qualify an ok verdict."""
         self.victim = ""
         """The node that was killed under load."""
         self.acknowledged: dict[str, str] = {}
@@ -219,7 +221,7 @@ class LailaSession(SystemSession):
         summary = summarize(
             self.findings, self.names, self.history.events, bool(self.context.trial.judgements)
         )
-        return replace(summary, caveat=". ".join(self._other_builds()))
+        return replace(summary, caveat=". ".join([*self.caveats, *self._other_builds()]))
 
     def causes(self) -> list[str]:
         hints = []

@@ -175,7 +175,8 @@ class DeploymentSystem(PromisesSystem):
     def final_steps(self, topology: Topology) -> Sequence[Step]:
         if topology.source.borrowed or not topology.source.defines_nodes:
             return super().final_steps(topology)
-        return steps.WITHIN_LIMITS, *super().final_steps(topology)
+        of_services = [steps.KEPT_RUNNING] if self.surroundings.applications else []
+        return *of_services, steps.WITHIN_LIMITS, *super().final_steps(topology)
 
     def promises(
         self, topology: Topology, steps: Collection[str], workloads: Mapping[str, str]

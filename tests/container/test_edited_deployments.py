@@ -206,6 +206,29 @@ def crashing_application(table: Table, directory: Path) -> None:
     add_shop(table, directory, entrypoint=["sh", "-c", "echo Error: no database; exit 3"])
 
 
+def crashes_after_its_start(table: Table, directory: Path) -> None:
+    """Its first run fails once the lab has written an entry, which it does only when all services are up."""
+    program = """
+import laila, pathlib, sys, time
+if not pathlib.Path("/tmp/crashed").exists():
+    next(laila.connect().watch(prefix=""))
+    pathlib.Path("/tmp/crashed").touch()
+    sys.exit("Error: REPORT_ADDRESS is not set")
+time.sleep(600)
+"""
+    environment = {"LAILA_STORE": "laila://node1:7400/cluster", "LAILA_STATE_DIR": "/dev/shm/state"}  # noqa: S108
+    add_shop(
+        table, directory, entrypoint=["python3", "-c", program], environment=environment, restart="always"
+    )
+
+
+def replica_of_one_container(table: Table, directory: Path) -> None:
+    """Without `hostname`, that is the id of the container."""
+    for service in table["services"].values():
+        service.pop("hostname", None)
+        service["entrypoint"] = ["sh", "-c", f"LAILA_REPLICAS=store={STATE}/$$(hostname) exec laila node"]
+
+
 def failing_optional_one_shot(table: Table, directory: Path) -> None:
     dependency = {"condition": "service_completed_successfully", "required": False}
     add_shop(table, directory, depends_on={"migrate": dependency})
@@ -245,6 +268,14 @@ MISTAKES = {
         "FAILED: the whole deployment starts: shop became unhealthy before it was up",
     ),
     crashing_application: ("replicated", "FAILED: .* shop exited with code 3 .* Error: no database"),
+    crashes_after_its_start: (
+        "replicated",
+        "FAILED: your services kept running: .* shop exited with code 1; .* REPORT_ADDRESS is not set",
+    ),
+    replica_of_one_container: (
+        "replicated",
+        "replica consistency FAILED an acknowledged write is gone after .* started in a new container",
+    ),
     failing_optional_one_shot: ("replicated", "FAILED: .* migrate exited with code 4"),
     missing_network: (
         "replicated",

@@ -166,3 +166,13 @@ def test_a_credential_that_its_service_cannot_read(table: Table, tmp_path: Path)
     assert review() == FileReview()  # its user is unknown
     table["services"]["app"]["user"] = "54321:54321"
     assert "app runs as user 54321, and cannot read" in review().application_problem
+
+
+def test_an_address_behind_a_load_balancer_is_left_to_be_dialed(table):
+    table["services"]["app"] |= {
+        "networks": {"default": None},
+        "environment": {"LAILA_STORE": "laila://balancer:7400/cluster/app"},
+    }
+    assert "shares no network" in review().application_problem
+    table["services"]["balancer"] = {"networks": {"default": None, "peers": None}, "environment": {}}
+    assert (review().application_problem, review().distant_application) == ("", "")

@@ -205,6 +205,20 @@ def test_the_client_dials_the_addresses_that_an_application_is_given(
     assert bool(entrance.problem) == bool(problem)
 
 
+@pytest.mark.parametrize(
+    ("address", "is_wrong"),
+    [("all:7400/own", True), ("a:7400,b:7400/own", True), ("a:7400/own", False), ("all:7400/cluster", False)],
+)
+def test_an_address_of_several_nodes_needs_a_pool_that_they_share(address, is_wrong):
+    driver = SimpleNamespace(entrance_of=lambda application, ports: Entrance("its networks"))
+    node = replace(BARE, pools=cluster() | {"own": PoolInventory("sqlite")})
+    shop = Application(
+        "the shop", "shop", environment={"STORE": f"laila://{address}"}, mount_points=("/run/secrets",)
+    )
+    (entrance,) = entrances_of(driver, [shop], {"a": node, "b": node})
+    assert ("STORE of the shop is wrong: it may lead to any node" in entrance.problem) == is_wrong
+
+
 def test_a_credential_is_replaced_under_any_name() -> None:
     real = laila.new_secret()
     new = laila.new_secret()

@@ -108,6 +108,20 @@ class Application:
 
 
 @dataclass(frozen=True, slots=True)
+class Crash:
+    """An exit of an application with an error, at a time on the lab's monotonic clock."""
+
+    title: str
+    at: float
+    code: int
+    output: str
+
+    def __str__(self) -> str:
+        said = f"; its last output: {self.output}" if self.output else ""
+        return f"{self.title} exited with code {self.code}{said}"
+
+
+@dataclass(frozen=True, slots=True)
 class NodeLimits:
     """The limits that a deployment sets for a node. 0 means that the lab has not raised this one."""
 
@@ -164,8 +178,16 @@ class Deployment(Capability):
         `with_volume` requires that it has a volume to write to, as a server does and a proxy does not.
         """
 
+    def crashes(self) -> Sequence[Crash] | None:
+        """Return those since `start_failure` has found the copy up, or None if this driver does not observe them."""
+        return None
+
+    def outages(self) -> Sequence[tuple[float, float]]:
+        """Return from when until when a node was down, or an application that the lab had stopped, as for `crashes`."""
+        return ()
+
     def initialize(self, names: Collection[str]) -> None:
-        """Repeat what the deployment runs before it starts these nodes, which are down. Raises LabError."""
+        """Give these nodes, which are down, new containers, and repeat what runs before they start. Raises LabError."""
 
     @abc.abstractmethod
     def raise_limits(self, name: str, *, has_started: bool) -> NodeLimits:

@@ -20,6 +20,7 @@ from laila.promises.steps import (
     members,
     replacements,
     replicas,
+    services,
     volume,
 )
 
@@ -129,6 +130,14 @@ WRITE_OUTLASTS_NODES = session_step(
     replacements.write_outlasts_all_nodes,
     "After an outage all nodes start again at once, and no other replica can repair what their starts have removed.",
     disruptive=True,
+)
+KEPT_RUNNING = session_step(
+    "services",
+    "your services kept running",
+    services.services_kept_running,
+    "A service that exits with an error although nothing has disturbed it does the same in the real deployment, where "
+    "its restart policy may hide that.",
+    needs_network=True,
 )
 WITHIN_LIMITS = session_step(
     "limits",

@@ -1,4 +1,4 @@
-"""Steps that start nodes afresh: in new pods, or by restarting the containers of a compose project.
+"""Steps that start nodes afresh: in new pods, or in new containers of a compose project.
 
 Init containers, hooks and entrypoints run at such a start, and may remove what other nodes rely on. A trial's faults
 restart one container at a time, and seldom while a lock is held for long.
@@ -92,7 +92,7 @@ def _replace(session: LailaSession, nodes: Sequence[str]) -> str:
             raise SkipStep(reason)
         with run_turn(faults, [spec]):
             how = "got a new pod"
-    else:  # as `docker compose stop` and `up` would
+    else:  # as `docker compose down` and `up` would
         for node in nodes:
             faults.close_clients(node)
         session.each(lambda node: session.driver.stop(node, _GRACE), nodes)
@@ -100,6 +100,6 @@ def _replace(session: LailaSession, nodes: Sequence[str]) -> str:
         for node in nodes:
             session.driver.start(node)
         session.each(faults.wait_ready, nodes)
-        how = "started again"
+        how = "started in a new container"
     session.wait_settled()
     return f"{', '.join(nodes)} {how}"

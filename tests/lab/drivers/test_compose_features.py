@@ -285,3 +285,21 @@ networks: {{back: {{}}, front: {{}}}}
                 pass
         with pytest.raises(LabError, match="no network joins the ends of a-c"), lab.fault("partition@a/c"):
             pass
+
+
+def test_the_engine_restarts_the_nodes_of_a_persistent_lab_but_not_one_that_a_fault_has_killed(tmp_path):
+    (tmp_path / "base.yaml").write_text(BASE)
+    text = """services:
+  job:
+    extends: {file: base.yaml, service: base}
+    command: ["echo started; until rm /data/now 2>/dev/null; do sleep 0.1; done; exit 76"]
+    restart: unless-stopped
+volumes: {data: {}}
+"""
+    with running(write(tmp_path, text)) as driver:
+        driver.start("job")
+        driver.hand_over()
+        driver.exec("job", ["sh", "-c", "touch /data/now"])
+        wait_until(lambda: driver.logs("job").count(b"started") == 2)
+        driver.kill("job")
+        assert driver.container("job").attrs["State"]["Status"] == "exited"  # and not "restarting"

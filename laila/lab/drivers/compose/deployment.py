@@ -13,6 +13,7 @@ from laila.errors import LabError
 from laila.lab.drivers.base import NodeState, unsupported_reason
 from laila.lab.drivers.capabilities import ResourceLimits
 from laila.lab.drivers.compose import exposure, rejections, storage
+from laila.lab.drivers.compose.crashes import CrashWatch
 from laila.lab.drivers.compose.file import PROJECT_LABEL, REPLICA_OF, one_shot_dependencies
 from laila.lab.drivers.compose.lifecycle import COMPLETION_TIMEOUT, OwnedServices
 from laila.lab.drivers.compose.project import ComposeProject
@@ -22,6 +23,7 @@ from laila.lab.drivers.deployment import (
     CLIENT_MEMORY,
     TIGHT_MEMORY,
     Application,
+    Crash,
     Deployment,
     Entrance,
     NodeLimits,
@@ -54,6 +56,7 @@ class ComposeDeployment(Deployment):
         self._project = project
         self._driver = driver
         self._engine = driver.engine
+        self._crash_watch: CrashWatch | None = None
 
     def storage(self, name: str) -> Mapping[str, Storage]:
         service = service_of(self._driver.topology, name)
@@ -80,7 +83,24 @@ class ComposeDeployment(Deployment):
             self._project.original, self._engine, self._first_node().attrs["Image"]
         )
         reason = self._engine.request("try the real settings", lambda: next(reasons, ""))
-        return reason or self._source.start_failure(allows_one_shots=allows_one_shots)
+        reason = reason or self._source.start_failure(allows_one_shots=allows_one_shots)
+        if not reason and self._crash_watch is None:
+            topology = self._driver.topology
+            nodes = {service_of(topology, name) for name in topology.system_names}
+            extra = {service_of(topology, node.name) for node in topology.extra_nodes}
+            self._crash_watch = CrashWatch(self._engine, self._project.name, nodes, extra)
+            self._crash_watch.start()
+        return reason
+
+    def crashes(self) -> Sequence[Crash] | None:
+        return None if self._crash_watch is None else self._crash_watch.crashes.copy()
+
+    def outages(self) -> Sequence[tuple[float, float]]:
+        return () if self._crash_watch is None else self._crash_watch.outages()
+
+    def close(self) -> None:
+        if self._crash_watch is not None:
+            self._crash_watch.close()
 
     def applications(self) -> Sequence[Application]:
         topology = self._driver.topology
@@ -182,6 +202,9 @@ class ComposeDeployment(Deployment):
     def initialize(self, names: Collection[str]) -> None:
         services = self._project.services
         nodes = [service_of(self._driver.topology, name) for name in names]
+        self._project.recreate(nodes)
+        for name in names:
+            self._driver.refresh(name)
         for service in dict.fromkeys(
             other for node in nodes for other in one_shot_dependencies(services, node)
         ):

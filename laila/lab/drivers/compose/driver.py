@@ -74,7 +74,8 @@ class ComposeDriver(ContainerDriver):
             self, self._project.storage, self._source.restart_by_policy
         )
         self._capabilities[Clients] = ContainerClients(self, self._local_clients)
-        self._capabilities[Deployment] = ComposeDeployment(self._project, self, self._source)
+        self._deployment = ComposeDeployment(self._project, self, self._source)
+        self._capabilities[Deployment] = self._deployment
         if isinstance(self._source, attached.AttachedContainers):
             for capability in (Disks, StateDisks, DiskThrottling):
                 self._capabilities[capability] = attached.NO_DISKS
@@ -105,6 +106,7 @@ class ComposeDriver(ContainerDriver):
         self._source.hand_over()
 
     def close(self) -> None:
+        self._deployment.close()
         self._source.close()
         super().close()
 
@@ -134,6 +136,10 @@ class ComposeDriver(ContainerDriver):
         attrs = self.container(name).attrs
         mode = str(attrs["HostConfig"].get("PidMode")).partition(":")[0]
         return {"host": int(attrs["State"]["Pid"]), "container": 0}.get(mode, 1)
+
+    def logs(self, name: str, *, timestamps: bool = False) -> bytes:
+        earlier = self._project.earlier_logs.get((service_of(self.topology, name), timestamps), b"")
+        return earlier + super().logs(name, timestamps=timestamps)
 
     def other_logs(self) -> dict[str, bytes]:
         nodes = {service_of(self.topology, name) for name in self.topology.all_names}

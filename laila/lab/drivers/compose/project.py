@@ -10,7 +10,7 @@ import copy
 import ipaddress
 import shutil
 import time
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict
 from functools import cached_property, partial
@@ -38,6 +38,7 @@ from laila.lab.drivers.deployment import (
     uses_real_storage,
 )
 from laila.lab.drivers.docker import podman
+from laila.lab.drivers.docker.containers import output_of
 from laila.lab.drivers.docker.engine import NODE_LABEL, find_image, has_start_interval, tar_of
 from laila.lab.drivers.docker.job_container import in_container
 from laila.lab.drivers.docker.run_engine import CLOCKS_DIR, COMMAND_DIR, SDK_DIR, RunEngine
@@ -79,6 +80,8 @@ class ComposeProject:
         """Why the project keeps its fixed host ports; empty if they are moved."""
         self._container_ids: dict[str, str] = {}
         """The id of each service's container. Looking it up is several times faster than searching by labels."""
+        self.earlier_logs: dict[tuple[str, bool], bytes] = {}
+        """The output of the containers that `recreate` has removed, by their service, and whether with timestamps."""
 
     def create(self) -> None:
         """Create all networks, volumes and containers."""
@@ -101,6 +104,28 @@ class ComposeProject:
         if clock_shift.enabled(self._driver.run):  # a volume can be filled only once a container mounts it
             library = tar_of(clock_shift.LIBRARY, clock_shift.library(), 0o755, 0)
             self._engine.request("fill the clock volume", lambda: container.put_archive(CLOCKS_DIR, library))
+
+    def recreate(self, services: Collection[str]) -> None:
+        """Give stopped services new containers, as `docker compose down` and `up` would. Raises LabError.
+
+        One whose container another service shares, as its network or for its volumes, keeps it.
+        """
+        shared = {owner for settings in self.services.values() for owner in _owners(settings)}
+        if not (replaced := [service for service in services if service not in shared]):
+            return
+        for service in replaced:
+            self._engine.request(f"remove {service}", partial(self._remove, service))
+        options = ["--no-start", "--no-deps", "--no-build", "--pull", "never"]
+        self.run(
+            f"create {', '.join(replaced)} again", ["up", *options, *replaced], compose_file.CREATE_TIMEOUT
+        )
+
+    def _remove(self, service: str) -> None:
+        container = self.container(service)
+        for timestamps in (False, True):
+            earlier = self.earlier_logs.get((service, timestamps), b"")
+            self.earlier_logs[service, timestamps] = earlier + output_of(container, timestamps=timestamps)
+        container.remove(v=True)
 
     def _judged_services(self, services: Table) -> list[str]:
         """Return the services whose code a campaign or a test of applications judges.
@@ -536,6 +561,16 @@ class ComposeProject:
         nodes = {service_of(self._topology, name): name for name in self._topology.all_names}
         others = [service for service in table["services"] if service not in nodes]
         return nodes | {other: f"{other}.service" if other in nodes.values() else other for other in others}
+
+
+def _owners(service: Table) -> Iterator[str]:
+    """Yield the services whose containers this one shares a namespace or volumes with."""
+    for key in ("network_mode", "pid", "ipc"):
+        kind, _, owner = str(service.get(key) or "").partition(":")
+        if kind == "service":
+            yield owner
+    for reference in service.get("volumes_from") or ():
+        yield reference.removeprefix("service:").partition(":")[0]
 
 
 def _with_dependencies(services: Table, name: str) -> set[str]:

@@ -13,7 +13,7 @@ from laila.lab.drivers.docker.run_engine import RunEngine
 
 @contextmanager
 def following(
-    engine: RunEngine, filters: Mapping[str, str], on_event: Callable[[Mapping[str, Any]], None]
+    engine: RunEngine, filters: Mapping[str, object], on_event: Callable[[Mapping[str, Any]], None]
 ) -> Iterator[None]:
     """Call `on_event` in another thread with each event that passes the filters. Raises LabError."""
     events = engine.request("report its events", lambda: engine.client.api.events(filters=dict(filters)))
