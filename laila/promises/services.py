@@ -11,7 +11,7 @@ from typing import Any
 from laila.errors import BadConfig
 from laila.lab.drivers.deployment import Application
 from laila.replication.addresses import SCHEME
-from laila.trust.secret import CONTAINER_SECRET
+from laila.trust.secret import CONTAINER_SECRET, CREDENTIAL_PREFIXES
 
 Table = dict[str, Any]
 _RUNS_NODE = re.compile(r"(^|[\s/;&])laila(\.cli\.main)?\s+node(\s|$)")
@@ -63,7 +63,8 @@ def given_addresses(application: Application) -> Iterator[tuple[str, str]]:
     An `env_file` may give these to all services, so only one that has a credential is taken to dial.
     """
     credential = PurePosixPath(application.environment.get("LAILA_SECRET_FILE") or CONTAINER_SECRET)
-    if any(map(credential.is_relative_to, application.mount_points)):
+    in_variable = any(value.startswith(CREDENTIAL_PREFIXES) for value in application.environment.values())
+    if in_variable or any(map(credential.is_relative_to, application.mount_points)):
         for variable, value in application.environment.items():
             if value.startswith(SCHEME) or (variable == "LAILA_NODE" and value):
                 yield variable, value

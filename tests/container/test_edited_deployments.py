@@ -226,7 +226,7 @@ def replica_of_one_container(table: Table, directory: Path) -> None:
     """Without `hostname`, that is the id of the container."""
     for service in table["services"].values():
         service.pop("hostname", None)
-        service["entrypoint"] = ["sh", "-c", f"LAILA_REPLICAS=store={STATE}/$$(hostname) exec laila node"]
+        service["entrypoint"] = ["sh", "-c", f"LAILA_REPLICAS=store={STATE}/$$HOSTNAME exec laila node"]
 
 
 def failing_optional_one_shot(table: Table, directory: Path) -> None:
@@ -611,3 +611,18 @@ def test_a_sound_deployment_keeps_all_promises_and_its_data(tmp_path: Path) -> N
     (log,) = tmp_path.glob("runs/*/logs/app*")
     assert "connected" in log.read_text()
     assert [*tmp_path.glob("team/*"), *tmp_path.glob("real/*/*")] == []
+
+
+@pytest.mark.thorough
+def test_a_credential_in_a_variable_is_replaced(tmp_path):
+    program = "import laila, os, time; laila.connect(secret=os.environ['KEY']).keys().wait(); time.sleep(600)"
+    environment = {
+        "KEY": credential(SECRET, Role.WRITE),
+        "LAILA_STORE": "laila://node1:7400/cluster",
+        "LAILA_STATE_DIR": "/dev/shm/state",  # noqa: S108
+    }
+    edit = functools.partial(
+        add_shop, entrypoint=["python3", "-c", program], environment=environment, secrets=[]
+    )
+    code, output = check("replicated", edit, tmp_path)
+    assert code == 0, output

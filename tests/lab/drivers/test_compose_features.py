@@ -187,11 +187,14 @@ def test_too_many_services(tmp_path: Path) -> None:
 
 
 @pytest.mark.thorough
-def test_the_second_run_with_a_fixed_subnet_names_the_first(tmp_path: Path) -> None:
+def test_the_second_run_moves_a_fixed_subnet_or_names_the_first(tmp_path: Path) -> None:
     subnet = f"198.18.{random.randrange(256)}.{random.randrange(32) * 8}/29"  # noqa: S311  for tests: RFC 2544
     text = f"services: {{a: {{{IDLE}}}}}\nnetworks: {{default: {{ipam: {{config: [{{subnet: {subnet}}}]}}}}}}"
     with running(file := write(tmp_path, text)) as first:
         words = f"fixed subnet {subnet}, which overlaps the network laila-{first.run.run_id}_default"
+        with running(file) as second:
+            second.start("a")
+        write(tmp_path, text.replace("init: true", f"init: true, environment: {{ALLOW: {subnet}}}"))
         with pytest.raises(LabError, match=words), running(file):
             pass
 

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from laila.errors import BadConfig
-from laila.lab.drivers.compose import exposure, rejections
+from laila.lab.drivers.compose import exposure, rejections, subnets
 from laila.lab.drivers.compose import file as compose_file
 from laila.lab.drivers.compose.file import COMPLETED, Table, adapt, normalized, replace_external_networks
 
@@ -187,3 +187,28 @@ def test_a_secret_from_a_variable_is_found_in_a_mounted_dotenv(
     places = exposure.with_content(exposure.Source(variable="KEY"), [str(tmp_path)])
     ways = [exposure.access(table, "shop", source, content, list) for source, content in places]
     assert ways == ["mounts it at /app/.env; move it out of that directory", ""]
+
+
+@pytest.mark.parametrize(
+    ("address", "pool", "is_contested"),
+    [
+        ("10.9.0.2", {}, True),
+        ("10.9.0.3", {}, True),
+        ("10.9.0.4", {}, False),
+        ("10.9.0.2", {"ip_range": "10.9.0.128/25"}, False),
+        ("10.9.0.1", {"gateway": "10.9.0.254"}, True),
+        ("10.9.0.4", {"aux_addresses": {"router": "10.9.0.2"}}, True),
+    ],
+)
+def test_a_fixed_address_that_two_other_containers_may_take(address, pool, is_contested):
+    table = project(
+        {
+            "node": {"networks": {"peers": {"ipv4_address": address}}},
+            "shop": {"networks": {"peers": None}, "scale": 2},
+        },
+        networks={"peers": {"ipam": {"config": [{"subnet": "10.9.0.0/24", **pool}]}}},
+    )
+    assert bool(list(subnets.contested_addresses(table))) == is_contested
+    assert not subnets.is_movable(table, "peers")
+    del table["services"]["node"]
+    assert subnets.is_movable(table, "peers")

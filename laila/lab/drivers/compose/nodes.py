@@ -89,7 +89,7 @@ class NodeServices:
         return table
 
     def _replace_secrets(self, table: Table) -> None:
-        """Give new contents to the secrets and the mounted files that the system generates for each run.
+        """Give new contents to the secrets, mounted files and variables that the system generates for each run.
 
         Each keeps the kind of its source, because compose treats files, variables and external secrets differently.
         """
@@ -108,7 +108,16 @@ class NodeServices:
         binds += (mount for _, mount in named)
         real = {mount["source"]: compose_file.first_line(mount["source"]) for mount in binds}
         real |= {name: self._real_secret(secret) for name, secret in secrets.items()}
+        variables = {
+            f"{name}: {variable}": (service["environment"], variable)
+            for name, service in table["services"].items()
+            for variable in service["environment"]
+        }
+        real |= {key: (values[variable] or "").strip() for key, (values, variable) in variables.items()}
         new = system.compose_secrets(real, lambda name: self._files.token(name).data.decode().strip())
+        for key in variables.keys() & new.keys():
+            values, variable = variables[key]
+            values[variable] = new[key]
         # Secrets that were equal stay equal, also if their source is missing.
         sources = {
             name: secret.get("file") or secret.get("environment") or name for name, secret in secrets.items()

@@ -7,7 +7,6 @@ services with hooks or inline files still need compose itself.
 from __future__ import annotations
 
 import copy
-import ipaddress
 import shutil
 import time
 from collections.abc import Collection, Iterator, Mapping, Sequence
@@ -23,7 +22,7 @@ from laila.lab.drivers.base import Driver, record
 from laila.lab.drivers.capabilities import DataDirectory
 from laila.lab.drivers.compose import disks as compose_disks
 from laila.lab.drivers.compose import file as compose_file
-from laila.lab.drivers.compose import health, rejections, storage
+from laila.lab.drivers.compose import health, rejections, storage, subnets
 from laila.lab.drivers.compose import ports as compose_ports
 from laila.lab.drivers.compose.builds import REPOSITORY, Builds, own_tag
 from laila.lab.drivers.compose.egress import sockets, ways_out
@@ -92,8 +91,10 @@ class ComposeProject:
                 self._engine.request("build the images", self._builds.build)
             self.run(f"create the project {self.name}", ["create"], compose_file.CREATE_TIMEOUT)
         except LabError as error:
-            if conflict := self._subnet_conflict(table):
-                raise LabError(conflict) from error
+            for name, conflict in self._taken_subnets(table):
+                raise LabError(
+                    f"the network {name} has {conflict}: wait until that one is removed, or choose another subnet"
+                ) from error
             if missing := self._missing_images(table):
                 raise LabError(f"{error}; the engine lacks the image {', '.join(missing)}") from error
             raise
@@ -282,23 +283,21 @@ class ComposeProject:
                     missing.append(image)
         return missing
 
-    def _subnet_conflict(self, table: Table) -> str:
-        """Say which existing network overlaps a fixed subnet of the project, and what to do; empty if none does.
-
-        The lab does not move a subnet, because its addresses may also appear in images and mounted files.
-        """
+    def _taken_subnets(self, table: Table) -> Iterator[tuple[str, str]]:
+        """Yield each network of the project whose fixed subnet overlaps an existing network, and a description."""
+        if not any(map(subnets.fixed, (table.get("networks") or {}).values())):
+            return
         for other in self._engine.request("list its networks", self._engine.client.networks.list):
             project = (other.attrs.get("Labels") or {}).get(PROJECT_LABEL)
-            used = _subnets((other.attrs.get("IPAM") or {}).get("Config"), "Subnet")
-            for name, network in (table.get("networks") or {}).items() if project != self.name else ():
-                for subnet in _subnets((network.get("ipam") or {}).get("config"), "subnet"):
+            used = subnets.parse((other.attrs.get("IPAM") or {}).get("Config"), "Subnet")
+            owner = f" of the compose project {project}" if project else ""
+            for name, network in table["networks"].items() if project != self.name else ():
+                for subnet in subnets.fixed(network):
                     if any(subnet.overlaps(taken) for taken in used):
-                        owner = f" of the compose project {project}" if project else ""
-                        return (
-                            f"the network {name} has the fixed subnet {subnet}, which overlaps the network "
-                            f"{other.name}{owner}: wait until that one is removed, or choose another subnet"
+                        yield (
+                            name,
+                            f"the fixed subnet {subnet}, which overlaps the network {other.name}{owner}",
                         )
-        return ""
 
     # -- adapting the file
 
@@ -333,6 +332,9 @@ class ComposeProject:
                 everything = compose_file.read(self.files, ["*"], nodes.variables())
             compose_file.add_on_demand(table, everything, topology.preparation.test_service)
         self._confine(table)
+        for network, _ in list(self._taken_subnets(table)):
+            if subnets.is_movable(table, network):
+                table["networks"][network].pop("ipam", None)
         if topology.preparation.for_command:
             compose_file.detach_volumes(table)
         elif self._spares_data:
@@ -583,13 +585,6 @@ def _with_dependencies(services: Table, name: str) -> set[str]:
             found.add(service)
             waiting += services[service].get("depends_on") or ()
     return found
-
-
-def _subnets(pools: Sequence[Mapping[str, str]] | None, key: str) -> list[Any]:
-    """The subnets of a network's address pools. Compose reports those that are invalid."""
-    with suppress(ValueError):
-        return [ipaddress.ip_network(pool[key], strict=False) for pool in pools or () if pool.get(key)]
-    return []
 
 
 def read_services(
