@@ -26,7 +26,7 @@ from laila.lab.drivers.compose.nodes import compose_files
 from laila.lab.drivers.compose.project import ComposeProject
 from laila.lab.drivers.compose.services import service_of
 from laila.lab.drivers.compose.source import ContainerSource
-from laila.lab.drivers.docker import events
+from laila.lab.drivers.docker import events, podman
 from laila.lab.drivers.docker.nodes import ContainerDriver
 
 COMPLETION_TIMEOUT = 600.0
@@ -93,15 +93,15 @@ class OwnedServices(ContainerSource):
 
     def hand_over(self) -> None:
         """The engine restarts no container that was killed or stopped through it, so a fault still keeps one down."""
+        if podman.no_updates_reason(self._engine.client):
+            return
         for service, name in self._node_names.items():
-            policy, _, attempts = (
-                self._project.services[service].get(compose_file.RESTART, "no").partition(":")
-            )
+            configured = self._project.services[service].get(compose_file.RESTART, "no")
+            policy, _, attempts = configured.partition(":")
             if policy != "no" and (container := self.find(name)) is not None:
                 wanted = {"Name": policy, "MaximumRetryCount": int(attempts or 0)}
-                self._engine.request(
-                    f"give {name} its restart policy", partial(container.update, restart_policy=wanted)
-                )
+                update = partial(container.update, restart_policy=wanted)
+                self._engine.request(f"give {name} its restart policy", update)
 
     def close(self) -> None:
         self._health_events.close()
