@@ -343,7 +343,7 @@ def test_back_up_rotate_and_restore(operator: Operator) -> None:
     operator.follow("Rotate the secret")
     assert secret.read_text() != first_secret
     assert operator.run(LOAD) == "kept\n"
-    app = "docker compose run --rm -T app remember --nickname seven --node node1:7400 --pool durable"
+    app = "docker compose run --rm -T app remember --nickname seven"
     assert operator.run(app) == "7\n"
     assert "--trust" in operator.follow("Restore", fails=True)  # although node1 trusts its own signature
     assert operator.containers() == before
