@@ -186,7 +186,7 @@ def test_a_refused_enqueue_or_addition_may_be_repeated() -> None:
 
 def test_the_summaries_of_a_run_have_the_excuses() -> None:
     found = replace(queue_run(1, list, takes=3), workload="queue")
-    context: Any = SimpleNamespace(trial=SimpleNamespace(judgements=[found]))
+    context: Any = SimpleNamespace(trial=SimpleNamespace(judgements=[found], operations={}))
     steps = (StepResult("judge-queue", "queue", "ok", trials.verdict_of("queue", "", context)),)
     result = RunResult("r", "t", "process", "", ("n",), 1, "", 0.0, 1.0, steps, (found.to_dict(),))
     assert steps[0].detail.endswith("may have taken: 3")
