@@ -157,7 +157,9 @@ def from_table(table: Table, services: Table, source: str) -> Topology:
                 f"{source}: the lab adds no node to a chart, manifests or a running project; remove [stranger]"
             )
         return deployment(topology_file.from_services(fields, {}, source, node_workloads))
-    if stranger or STRANGER not in settings:
+    if stranger or not (
+        services or STRANGER in settings
+    ):  # no deployment can make its nodes admit a stranger
         fields["extra_nodes"] = [_lab_keys({"name": STRANGER, **stranger}, {})]
     topology = topology_file.from_dict(fields, source=source)
     if services:

@@ -54,6 +54,7 @@ def review(spec: ComposeSpec, nodes: Collection[str], secret_name: str) -> FileR
         start_problem=next(_unavailable_secrets(table, definitions, secret_name), ""),
         application_problem=problem,
         distant_application=distant,
+        inactive_services=tuple(sorted(everything["services"].keys() - table["services"].keys())),
     )
     if (
         definition := definitions.get(secret_name)

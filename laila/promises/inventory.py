@@ -78,6 +78,8 @@ class FileReview:
     """Why the nodes would not serve one of the project's applications."""
     distant_application: str = ""
     """Says which application shares no network with the nodes, and may reach them in another way."""
+    inactive_services: tuple[str, ...] = ()
+    """Those that only a profile starts, and the copy does not."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -176,6 +176,11 @@ def surroundings(topology: Topology) -> Surroundings:
     return laila_system(topology).surroundings
 
 
+def has_services(topology: Topology) -> bool:
+    """Whether the copy of a deployment runs anything beside its nodes."""
+    return any(application.copies for application in surroundings(topology).applications)
+
+
 def denied(topology: Topology) -> set[str]:
     """Return the pools and services that the access rules of some node of a deployment keep from the lab's clients."""
     system = laila_system(topology)
@@ -216,6 +221,12 @@ def durable_pool(topology: Topology) -> str:
     first, *others = (pools_of(topology, name) for name in topology.system_names)
     common = [pool for pool in first if all(pool in pools for pools in others)]
     return next((pool for pool in common if pool == "durable" or first[pool] in _DURABLE_KINDS), "")
+
+
+def persistent_pools(topology: Topology, name: str) -> list[str]:
+    """Return the pools that a running node was given on its own disk, and that a check may write to."""
+    pools = inventories(topology)[name].pools
+    return [key for key, pool in pools.items() if pool.kind in _DURABLE_KINDS and key not in denied(topology)]
 
 
 def shared_pools(topology: Topology) -> dict[str, PoolInventory]:

@@ -57,14 +57,19 @@ def runs_node(application: Application) -> bool:
     )
 
 
+def credential_file(application: Application) -> str:
+    """Return the file in which an application looks for its credential; empty unless something is mounted there."""
+    file = PurePosixPath(application.environment.get("LAILA_SECRET_FILE") or CONTAINER_SECRET)
+    return str(file) if any(map(file.is_relative_to, application.mount_points)) else ""
+
+
 def given_addresses(application: Application) -> Iterator[tuple[str, str]]:
     """Yield each variable that tells an application where the nodes are, with its value.
 
     An `env_file` may give these to all services, so only one that has a credential is taken to dial.
     """
-    credential = PurePosixPath(application.environment.get("LAILA_SECRET_FILE") or CONTAINER_SECRET)
     in_variable = any(value.startswith(CREDENTIAL_PREFIXES) for value in application.environment.values())
-    if in_variable or any(map(credential.is_relative_to, application.mount_points)):
+    if in_variable or credential_file(application):
         for variable, value in application.environment.items():
             if value.startswith(SCHEME) or (variable == "LAILA_NODE" and value):
                 yield variable, value

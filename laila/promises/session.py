@@ -8,15 +8,19 @@ from __future__ import annotations
 import json
 import operator
 import secrets
+import threading
+import time
+from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from functools import cached_property
 from typing import Any
 
 from laila.errors import LabError
 from laila.lab.drivers.base import unsupported_reason
 from laila.lab.drivers.client_connection import OperationResult, RemoteClient
-from laila.lab.drivers.deployment import Deployment, NodeLimits, note_written, uses_real_storage
+from laila.lab.drivers.deployment import Deployment, Entrance, NodeLimits, note_written, uses_real_storage
 from laila.lab.faults.base import FaultContext
 from laila.lab.report.result import Summary
 from laila.lab.run.client import Client, ProgramClient
@@ -38,9 +42,10 @@ from laila.promises.nodes import (
     peer_names,
     surroundings,
 )
-from laila.promises.services import runs_node
+from laila.promises.services import given_addresses, runs_node
 from laila.promises.summary import summarize
 from laila.promises.thresholds import LailaThresholds
+from laila.promises.witness import Witness
 from laila.system.display import terminal
 from laila.system.files.shipped import PACKAGE, fingerprint_of
 from laila.system.grouping import grouped
@@ -55,6 +60,10 @@ PATIENT = "patient"
 """The variant of a `replicas` program whose operations wait until a step's fault is healed."""
 _EXIT_DELAY = 2.0
 """Seconds that a driver may take to notice that a node has exited."""
+_STUCK_AFTER = 10.0
+"""Seconds in which nodes that have everything they need get ready, even on a busy machine."""
+_PATIENT_FOR = 2.0
+"""Seconds of a wait after which the lab begins to ask whether anything is still starting."""
 
 
 class LailaSession(SystemSession):
@@ -74,14 +83,19 @@ class LailaSession(SystemSession):
         self.links = LinkMonitor(context.history, self.topology.all_names)
         self.clients: dict[str, ProgramClient] = {}
         """The client of each node's memory."""
-        self.applications: dict[str, ProgramClient] = {}
-        """The clients that run apart from the nodes, by the origin of their entrance."""
+        self.applications: dict[tuple[str, str], ProgramClient] = {}
+        """The clients that run apart from the nodes, by the origin of their entrance, and whose volumes they have."""
+        self._starting: dict[tuple[str, str], threading.Lock] = defaultdict(threading.Lock)
         self.limits: dict[str, NodeLimits] = {}
         """The limits that the deployment sets for each node, as far as the lab has raised them."""
         self.findings: dict[str, Any] = {}
         """What the steps have measured, as JSON for the report."""
         self.caveats: list[str] = []
         """The sentences, without their periods, with which steps qualify an ok verdict."""
+        self.not_covered: list[str] = []
+        """What the steps could not show, each as the end of a sentence."""
+        self.services_up_at = 0.0
+        """When all services of a deployment were first up, on the monotonic clock."""
         self.victim = ""
         """The node that was killed under load."""
         self.acknowledged: dict[str, str] = {}
@@ -221,7 +235,15 @@ class LailaSession(SystemSession):
         summary = summarize(
             self.findings, self.names, self.history.events, bool(self.context.trial.judgements)
         )
-        return replace(summary, caveat=". ".join([*self.caveats, *self._other_builds()]))
+        caveat = ". ".join([*self.caveats, *self._other_builds()])
+        not_covered = list(self.not_covered)
+        if self._deployment is not None and self.topology.source.borrowed:
+            not_covered.append(
+                "your services, new containers and a reboot, because the lab works on running nodes"
+            )
+        if inactive := surroundings(self.topology).files.inactive_services:
+            not_covered.append(f"the services of inactive profiles ({', '.join(inactive)})")
+        return replace(summary, caveat=caveat, not_covered=tuple(dict.fromkeys(not_covered)))
 
     def causes(self) -> list[str]:
         hints = []
@@ -286,6 +308,47 @@ class LailaSession(SystemSession):
     def durable_pool(self) -> str:
         """The name of the pool whose entries must survive a crash; empty if the nodes have none."""
         return durable_pool(self.topology)
+
+    @cached_property
+    def witness(self) -> Witness:
+        """What the places of a deployment have acknowledged."""
+        return Witness(self)
+
+    def application(self, entrance: Entrance) -> ProgramClient:
+        """Return the client that runs where an application does, and start it if necessary. Raises LabError."""
+        key = entrance.origin, entrance.copy if entrance.has_volumes else ""
+        with self._starting[key]:
+            former = self.applications.get(key)
+            if former is None or former.gone:
+                if former is not None:
+                    former.client.close(0.1)
+                channel = self.driver.require(Deployment).open_application(entrance, command("application"))
+                client = RemoteClient(channel, self.names[0])
+                self.applications[key] = ProgramClient(client, name="application")
+                client.handshake(f"the client in {entrance.origin}", START_TIMEOUT)
+            return self.applications[key]
+
+    def wait_for_start[T](
+        self, probe: Callable[[], T], timeout: float, *, done: Callable[[T], object], interval: float = 0.1
+    ) -> T:
+        """Like `wait_until`, but give up early if nothing that the nodes may need is still starting."""
+        deployment = self._deployment
+        clients = [one for one in surroundings(self.topology).applications if any(given_addresses(one))]
+        began = time.monotonic()
+        at_rest_since = began
+
+        def is_over(result: T) -> bool:
+            nonlocal at_rest_since
+            if done(result):
+                return True
+            if deployment is None or time.monotonic() < began + _PATIENT_FOR:
+                return False
+            asked = time.monotonic()
+            if not deployment.is_at_rest(but=clients):
+                at_rest_since = time.monotonic()
+            return asked > at_rest_since + _STUCK_AFTER
+
+        return wait_until(probe, timeout, interval=interval, done=is_over)
 
     def fault_context(self) -> FaultContext:
         """Return the context for faults that a step injects with their proofs."""
@@ -380,10 +443,13 @@ class LailaSession(SystemSession):
             if has_started and name in self.names:
                 self.limits[name] = limits
 
-    def wait_for_links(self, timeout: float, since: str = "", node: str = "") -> None:
+    def wait_for_links(
+        self, timeout: float, since: str = "", node: str = "", *, is_start: bool = False
+    ) -> None:
         """Wait until all directed links are up, or those of one node; the step fails if they do not come up.
 
-        `since` ends the message: it names the event after which they should have come up.
+        `since` ends the message: it names the event after which they should have come up. If it `is_start`,
+        the wait is that of `wait_for_start`.
         """
         links = [link for link in self.topology.directed_links() if not node or node in link]
 
@@ -393,13 +459,16 @@ class LailaSession(SystemSession):
                 self.set_status(f"{len(links) - len(down)} of {len(links)} links are up")
             return down
 
+        began = time.monotonic()
+        wait = self.wait_for_start if is_start else wait_until
         missing = [
             f"{a} does not see {b}{self._link_error(a, b)}"
-            for a, b in wait_until(down, timeout, interval=0.02, done=operator.not_)
+            for a, b in wait(down, timeout, interval=0.02, done=operator.not_)
         ]
         count = f"{len(missing)} of {len(links)} directed links"
         if missing:
-            self.fail(f"{count} did not come up within {timeout:g} s{since}: {missing[0]}", missing)
+            waited = min(timeout, round(time.monotonic() - began))
+            self.fail(f"{count} did not come up within {waited:g} s{since}: {missing[0]}", missing)
 
     def _link_error(self, node: str, peer: str) -> str:
         """Return what a node's status says about its link to a peer as the end of a sentence, or ''."""

@@ -8,7 +8,7 @@ not the way in which it is deployed.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import ClassVar
 
@@ -23,14 +23,15 @@ from laila.promises.nodes import (
     SECRET_FILE,
     cluster_pool,
     durable_pool,
+    has_services,
     has_usable_store,
     locks_on_nodes,
     relays_calls,
     shared_pools,
     writable_shared_pools,
 )
-from laila.promises.stand_ins import hooks_on, replica_storage, volume_storage
-from laila.promises.system import DETECTION_MARGIN, LailaSystem
+from laila.promises.stand_ins import has_real_volume, volume_storage
+from laila.promises.system import DETECTION_MARGIN, STRANGER, LailaSystem
 from laila.promises.thresholds import SHORT, LailaThresholds
 from laila.promises.verdicts import undecided_promises
 
@@ -60,28 +61,28 @@ class PromisesSystem(LailaSystem):
 
     def steps(self, topology: Topology) -> Sequence[Step]:
         keys = ["lists", "memory"] if relays_calls(topology) else ["lists"]
-        if _has_real_volume(topology):
+        if has_real_volume(topology):
             keys.append("volume")
-        if self.is_deployment and topology.extra_nodes and "memory" in keys:
-            keys.append("stranger")
-        if self.is_deployment and durable_pool(topology):
-            keys += ["crash", "durable"]
-        return [step for step in (*steps.READY, *steps.PEERING, *steps.VOLUME_STEPS) if step.key in keys]
+        return _with_keys(keys)
 
-    def defaults(self, topology: Topology) -> Defaults:
+    def faults(self, topology: Topology) -> list[str]:
+        """Return the faults of the standard trial that cut a node off."""
         # After an outage the nodes must dial again. During a long one, one end gives up a link, and the other exceeds
         # the time in which it must do so too.
         outage = topology.dead_after + 0.5
         long_outage = 2 * topology.dead_after + DETECTION_MARGIN + 2
-        faults = [f"isolate:for={long_outage:g}", f"one-way:for={outage:g}", f"pause:for={outage:g}"]
-        has_locks = _has_real_volume(topology) or locks_on_nodes(topology)
+        return [f"isolate:for={long_outage:g}", f"one-way:for={outage:g}", f"pause:for={outage:g}"]
+
+    def defaults(self, topology: Topology) -> Defaults:
+        faults = self.faults(topology)
+        has_locks = has_real_volume(topology) or locks_on_nodes(topology)
         faults.append("kill-holder:node=1:for=1" if has_locks else "kill:for=1")
         if isinstance(topology.source, KubernetesSpec):
             faults.append("evict")
         # A fault lasts until some operations have ended, so a long wait for a paused holder's lock would prolong it.
         # The pauses leave two cores enough time for the faults and their proofs.
         workloads = ["peering"]
-        if _has_real_volume(topology):
+        if has_real_volume(topology):
             workloads += ["lock:wait=1", "cas=shared:deletes=0:pause=0.1"]
         elif has_locks:
             workloads.append("lock:wait=1:hold=0.1:pause=0.2")
@@ -157,26 +158,38 @@ class DeploymentSystem(PromisesSystem):
             chosen.append(steps.USABLE)
         if any(not entrance.not_checked for entrance in self.surroundings.entrances):
             chosen.append(steps.APPLICATION)
-        if topology.source.defines_nodes and not topology.source.borrowed:
+        if _is_copy(topology):
             chosen.append(steps.STARTS)
         if self.surroundings.applications:
             chosen.append(steps.PRIVATE)
         if writable_shared_pools(topology):
             chosen.append(steps.VISIBLE)
-        # What a hook does matters to every verdict, even to that of a single trial.
-        return [*chosen, *(step for step, has_hooks in _replacements(topology) if has_hooks)]
+        if _is_copy(topology):
+            chosen.append(steps.PLACES)
+        return chosen
 
     def steps(self, topology: Topology) -> Sequence[Step]:
-        return [
-            *super().steps(topology),
-            *(step for step, has_hooks in _replacements(topology) if not has_hooks),
-        ]
+        keys = []
+        if STRANGER in topology.all_names and STRANGER not in topology.names and relays_calls(topology):
+            keys.append("stranger")
+        if durable_pool(topology) and not _is_copy(topology):  # the life of a copy kills all nodes
+            keys += ["crash", "durable"]
+        return [*super().steps(topology), *_with_keys(keys)]
+
+    def faults(self, topology: Topology) -> list[str]:
+        """The nodes must lose their links and dial again. How they notice that, no deployment can change."""
+        return [f"isolate:for={topology.dead_after + 0.5:g}", "pause:for=1"]
 
     def final_steps(self, topology: Topology) -> Sequence[Step]:
-        if topology.source.borrowed or not topology.source.defines_nodes:
+        if not _is_copy(topology):
             return super().final_steps(topology)
-        of_services = [steps.KEPT_RUNNING] if self.surroundings.applications else []
-        return *of_services, steps.WITHIN_LIMITS, *super().final_steps(topology)
+        chosen = [steps.KEPT_RUNNING] if has_services(topology) else []
+        chosen += [steps.WITHIN_LIMITS, steps.NEW_CONTAINERS]
+        if has_services(topology) or has_real_volume(topology):
+            chosen.append(steps.RESTARTS)
+        if not isinstance(topology.source, KubernetesSpec):
+            chosen.append(steps.REBOOT)
+        return *chosen, *super().final_steps(topology)
 
     def promises(
         self, topology: Topology, steps: Collection[str], workloads: Mapping[str, str]
@@ -184,17 +197,10 @@ class DeploymentSystem(PromisesSystem):
         return super().promises(topology, steps, workloads) if self.inventories else undecided_promises()
 
 
-def _replacements(topology: Topology) -> Iterator[tuple[Step, bool]]:
-    """Yield the steps that start the nodes of a copy afresh, each with whether a hook can write to its storage."""
-    if not topology.source.defines_nodes or topology.source.borrowed:
-        return
-    if _has_real_volume(topology):
-        yield steps.LOCK_OUTLASTS_NODE, bool(hooks_on(volume_storage(topology)))
-    if has_usable_store(topology) or cluster_pool(topology):
-        yield steps.WRITE_OUTLASTS_NODES, bool(hooks_on(replica_storage(topology)))
+def _with_keys(keys: Collection[str]) -> list[Step]:
+    return [step for step in (*steps.READY, *steps.PEERING, *steps.VOLUME_STEPS) if step.key in keys]
 
 
-def _has_real_volume(topology: Topology) -> bool:
-    """Whether the nodes share a volume on which a trial shows something about the real one."""
-    is_stand_in = any(storage.stand_in_for for storage in volume_storage(topology))
-    return topology.common_volume is not None and not is_stand_in
+def _is_copy(topology: Topology) -> bool:
+    """Whether the lab has created the nodes from a deployment's files."""
+    return topology.source.defines_nodes and not topology.source.borrowed

@@ -11,7 +11,7 @@ A change that makes the copy differ in a new way needs an entry in that list.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from pathlib import PurePosixPath
 
@@ -33,9 +33,6 @@ from laila.promises.nodes import (
 PEERING = "symmetric peering"
 LOCKING = "file locking"
 REPLICAS = "replica consistency"
-LOCK_KEPT = "lock-kept"
-WRITE_KEPT = "write-kept"
-"""The keys of the steps that replace pods: one while a lock is held, and all after a write."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,6 +56,12 @@ def volume_storage(topology: Topology) -> list[Storage]:
     """Return the real storage of the first shared volume, as each node has it."""
     nodes = inventories(topology)
     return [storage_at(topology, node, nodes[node].volumes[0]) for node in nodes if nodes[node].volumes]
+
+
+def has_real_volume(topology: Topology) -> bool:
+    """Whether the nodes share a volume on which a check shows something about the real one."""
+    is_stand_in = any(storage.stand_in_for for storage in volume_storage(topology))
+    return topology.common_volume is not None and not is_stand_in
 
 
 def replica_storage(topology: Topology) -> list[Storage]:
@@ -129,20 +132,14 @@ def _real_store(topology: Topology) -> Iterator[Gap]:
             yield Gap(REPLICAS, reason)
 
 
-def _unreplaced_pods(topology: Topology, steps: Collection[str]) -> Iterator[Gap]:
-    for (promise, storage), step in zip(_by_promise(topology), (LOCK_KEPT, WRITE_KEPT), strict=True):
-        if (hooks := hooks_on(storage)) and step not in steps:
-            yield Gap(promise, f"{hooks} can write to the volume, and this run starts no node afresh")
-
-
 def _suspended_schedules(topology: Topology) -> Iterator[Gap]:
     for promise, storage in _by_promise(topology):
         for name in dict.fromkeys(name for one in storage for name in one.schedules):
             yield Gap(promise, f"{name}, which can write to the volume", is_partial=True)
 
 
-def gaps_of(topology: Topology, steps: Collection[str]) -> list[Gap]:
-    """Return what a check with these steps cannot say about a deployment."""
+def gaps_of(topology: Topology) -> list[Gap]:
+    """Return what a check cannot say about a deployment."""
     if not laila_system(topology).is_deployment:
         return []
     return [
@@ -152,6 +149,5 @@ def gaps_of(topology: Topology, steps: Collection[str]) -> list[Gap]:
         *_spared_servers(topology),
         *_unreached_applications(topology),
         *_denied_access(topology),
-        *_unreplaced_pods(topology, steps),
         *_suspended_schedules(topology),
     ]

@@ -23,11 +23,9 @@ from laila.promises.nodes import (
     store_of,
 )
 from laila.promises.stand_ins import (
-    LOCK_KEPT,
     LOCKING,
     PEERING,
     REPLICAS,
-    WRITE_KEPT,
     gaps_of,
     volume_storage,
 )
@@ -55,7 +53,7 @@ _PEERING = _Definition(
 )
 _LOCKING = _Definition(
     LOCKING,
-    ("mounts", "volume", LOCK_KEPT, "full", "read-only", "damage", "removed", "alive"),
+    ("mounts", "volume", "full", "read-only", "damage", "removed", "alive"),
     ON_VOLUME,
     {"one holder at a time on the volume": ("lock",), "no update lost": ("lock", "cas", "registrations")},
 )
@@ -64,7 +62,7 @@ _NODE_LOCKING = _Definition(
 )
 _REPLICAS = _Definition(
     REPLICAS,
-    ("store", "servers", "visible", WRITE_KEPT, "majority", "hurt", "large", "members", "disk"),
+    ("store", "servers", "visible", "majority", "hurt", "large", "members", "disk"),
     ("replicas", "entries", "cluster"),
     {"reads return the newest write": ("register", "cas", "set"), "replicas converge": ("convergence",)},
 )
@@ -74,7 +72,7 @@ def promises_of(
     topology: Topology, steps: Collection[str], workloads: Mapping[str, str]
 ) -> tuple[Promise, ...]:
     """Return the three promises for a check with these steps, and these workloads with their kinds of client."""
-    gaps = gaps_of(topology, steps)
+    gaps = gaps_of(topology)
     required = _required_by_default(topology)
 
     def promise(definition: _Definition, not_made: str = "", left_out: Collection[str] = ()) -> Promise:

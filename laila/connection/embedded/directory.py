@@ -33,7 +33,7 @@ from laila.trust.secret import new_secret, read_secret
 _METADATA = ".laila"
 _FORMAT = f"{_METADATA}/format"
 _POOL_FORMAT = ".format"
-_NO_CONTENT = ("lost+found", ".DS_Store", ".gitkeep")
+_NO_CONTENT = ("lost+found", ".DS_Store", ".gitkeep", ".laila-lab-*")
 _PAUSE = 0.005
 _SCRATCH_TIMEOUT = 30.0
 
@@ -121,7 +121,7 @@ class StoreDirectory:
         make_directory(self.replica, private=True)
 
     def _require_blank(self) -> None:
-        found = sorted(path.name for path in self.root.iterdir() if path.name not in _NO_CONTENT)
+        found = sorted(path.name for path in self.root.iterdir() if not any(map(path.match, _NO_CONTENT)))
         if not found:
             return
         metadata = self.root / _METADATA

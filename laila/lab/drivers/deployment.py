@@ -10,6 +10,7 @@ import abc
 import os
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from pathlib import PurePosixPath
 
 from laila.errors import BadConfig
 from laila.lab.drivers.base import Driver, record
@@ -86,6 +87,22 @@ class Entrance:
     """Why no application can get in, if the deployment's objects show that."""
     not_checked: str = ""
     """Why the lab cannot go this way."""
+    copy: str = ""
+    """The name of the application's `Copy` that runs there, if any."""
+    has_volumes: bool = False
+    """Whether a program there also gets the application's volumes, and runs as its user."""
+
+
+@dataclass(frozen=True, slots=True)
+class Copy:
+    """One container of an application."""
+
+    name: str
+    """That of its service in the run, or of its pod."""
+    volumes: Mapping[str, PurePosixPath] = field(default_factory=dict)
+    """What it has at each mount point, as `Deployment.volumes` returns it."""
+    why_private: str = ""
+    """Why no other container can have these volumes."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,6 +122,8 @@ class Application:
     """The names of the secrets that it mounts."""
     is_running: bool = True
     """False for a workload that has no pod, such as a CronJob."""
+    copies: tuple[Copy, ...] = ()
+    """Its containers, of which there are several if it has replicas."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -115,6 +134,8 @@ class Crash:
     at: float
     code: int
     output: str
+    uptime: float = 0.0
+    """The seconds for which it had run."""
 
     def __str__(self) -> str:
         said = f"; its last output: {self.output}" if self.output else ""
@@ -156,8 +177,16 @@ class Deployment(Capability):
         """Return what a copy runs beside the nodes. Of a deployment that the lab has attached to, nothing."""
 
     @abc.abstractmethod
-    def entrance_of(self, application: Application, ports: Mapping[str, int]) -> Entrance:
-        """Return the place from which an application dials. The system knows the addresses."""
+    def entrance_of(self, application: Application, ports: Mapping[str, int], copy: int = 0) -> Entrance:
+        """Return the place from which one of an application's `copies` dials. The system knows the addresses."""
+
+    @abc.abstractmethod
+    def volumes(self, name: str) -> Mapping[str, PurePosixPath]:
+        """Return what a node has at each mount point. Equal paths mean the same files, in any container of the copy."""
+
+    @abc.abstractmethod
+    def read(self, application: Application, path: str) -> str:
+        """Return a small file that an application is given, such as its credential; empty if there is none."""
 
     @abc.abstractmethod
     def access(self, application: Application, node: str, path: str) -> str:
@@ -165,7 +194,10 @@ class Deployment(Capability):
 
     @abc.abstractmethod
     def open_application(self, entrance: Entrance, argv: Sequence[str]) -> LineChannel:
-        """Start a program of the nodes' image in a container of its own, which has none of their files."""
+        """Start a program of the nodes' image in a container of its own, which has none of their files.
+
+        If the program ends with an event of the deployment's `Life`, another call starts it at the same place.
+        """
 
     def secret(self, name: str, key: str) -> str:
         """Return a value that the deployment keeps for its applications; empty if there is none."""
@@ -178,16 +210,13 @@ class Deployment(Capability):
         `with_volume` requires that it has a volume to write to, as a server does and a proxy does not.
         """
 
-    def crashes(self) -> Sequence[Crash] | None:
-        """Return those since `start_failure` has found the copy up, or None if this driver does not observe them."""
-        return None
+    @abc.abstractmethod
+    def crashes(self) -> Sequence[Crash]:
+        """Return those since `start_failure` has found the copy up, without the exits that the lab has asked for."""
 
-    def outages(self) -> Sequence[tuple[float, float]]:
-        """Return from when until when a node was down, or an application that the lab had stopped, as for `crashes`."""
-        return ()
-
-    def initialize(self, names: Collection[str]) -> None:
-        """Give these nodes, which are down, new containers, and repeat what runs before they start. Raises LabError."""
+    def is_at_rest(self, but: Collection[Application]) -> bool:
+        """Whether the other applications are known to have finished their start. The answer may take a second."""
+        return False
 
     @abc.abstractmethod
     def raise_limits(self, name: str, *, has_started: bool) -> NodeLimits:

@@ -61,6 +61,8 @@ class StepResult:
     """Whether the step was skipped because of this machine or driver, rather than because the run ended early."""
     miss: str = ""
     """If the step has ended because a fault found nothing to act on, the reason as a `faults.base.Miss`."""
+    promise: str = ""
+    """The title of the promise that the step has found broken, if it belongs to none."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,6 +109,7 @@ class Summary:
         details: Measurements by name, as JSON. They are saved in `result.json`.
         finding: Describes a failed run. If it is empty, the step that has failed does.
         caveat: A sentence, without its full stop, that qualifies an ok verdict.
+        not_covered: What an ok verdict says nothing about, each as the end of a sentence.
     """
 
     sentence: str = ""
@@ -114,6 +117,7 @@ class Summary:
     details: Mapping[str, Any] = field(default_factory=dict)
     finding: str = ""
     caveat: str = ""
+    not_covered: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -191,7 +195,8 @@ class RunResult:
         A promise also relies on the steps that belong to no promise: without the trial, for example, it is unknown.
         """
         own = [step for step in self.steps if step.key in promise.steps]
-        if failed := [step for step in own if step.state == "failed"]:
+        concerned = [step for step in self.steps if step in own or step.promise == promise.title]
+        if failed := [step for step in concerned if step.state == "failed"]:
             return RunVerdict.FAILED, failed[0].detail
         if errors := [step for step in self.bad_steps[:1] if step in own]:
             return RunVerdict.UNKNOWN, errors[0].detail
@@ -348,7 +353,8 @@ class RunResult:
             caveats.append(f"The report explains {quantity(count, 'inconclusive result')}")
         if excused := [step.title for step in self.steps if step.excused]:
             caveats.append(f"Not checked here: {', '.join(excused)}")
-        return "".join(f" {caveat}." for caveat in caveats if caveat)
+        gaps = "".join(f"\nNot covered: {gap}." for gap in self.summary.not_covered)
+        return "".join(f" {caveat}." for caveat in caveats if caveat) + gaps
 
     def to_dict(self) -> dict[str, Any]:
         """Return the contents of `result.json`."""

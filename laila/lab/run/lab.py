@@ -396,6 +396,9 @@ class LabController(Closable):
         def prepare(context: StepContext) -> str:
             if directory is not None:
                 self._save_environment(directory)
+            for earlier in persistent_labs.collect_abandoned(self.driver.run.driver):
+                outcome = f"could not remove {', '.join(earlier.left)} of" if earlier.left else "removed"
+                context.progress.print(f"{outcome} the run {earlier.run_id}, which was killed")
             self._prepared = True
             self.driver.prepare()
             if directory is not None and self.topology.image_recipes:

@@ -22,6 +22,7 @@ from laila.system.runtime.concurrency import in_parallel, wait_until
 
 _UNRECORDED = Topology("unrecorded", (NodeSpec("node"),))
 """Stands in for the topology of a run without a record. Removing a run needs only its labels."""
+_ON_ENGINE = ("docker", "compose")
 _EXIT_TIMEOUT = 60.0
 """Seconds that a dying controller may still exist after its watchdog has noticed."""
 
@@ -112,6 +113,16 @@ def collect(*, everything: bool = False) -> list[Collected]:
         if run.run_id in orphans:
             done += _collected(run)
     return done
+
+
+def collect_abandoned(driver: str) -> list[Collected]:
+    """Remove this user's runs whose controller was killed, before another run of a driver begins.
+
+    Their services keep running. Those on other machines are left to runs of their own driver, which can reach them.
+    """
+    drivers_here = {driver, "process", *(_ON_ENGINE if driver in _ON_ENGINE else ())}
+    abandoned = [run for run in run_registry.runs() if run.abandoned and run.driver in drivers_here]
+    return [result for run in abandoned for result in _collected_once(run)]
 
 
 def start_watchdog(run_id: str) -> Watchdog:

@@ -230,11 +230,13 @@ def plan_check(topology: Topology, trial: Plan | None = None) -> tuple[Topology,
     if not system.is_known(topology):
         return _defer_check(topology, plan, trial)
     topology = prepare_for_faults(system.for_check(topology), plan)
-    first = [step for step in system.preconditions(topology) if plan.faults != NONE or not step.disruptive]
+    has_faults = plan.faults != NONE
+    first = [step for step in system.preconditions(topology) if has_faults or not step.disruptive]
+    last = [step for step in system.final_steps(topology) if has_faults or not step.disruptive]
     plan = replace(
         plan,
         steps=(*first, *(system.steps(topology) if trial is None else plan.steps)),
-        final_steps=(*plan.final_steps, *system.final_steps(topology)),
+        final_steps=(*plan.final_steps, *last),
     )
     return topology, replace(plan, promises=_promises(topology, plan))
 

@@ -164,7 +164,7 @@ def _result(step: Step, state: str, detail: str, evidence: Sequence[str] = ()) -
 
 def _result_of_error(step: Step, error: Exception) -> StepResult:
     if isinstance(error, CheckFailed):
-        return _result(step, "failed", str(error), error.evidence)
+        return replace(_result(step, "failed", str(error), error.evidence), promise=error.promise)
     if isinstance(error, SkipStep):
         return replace(
             _result(step, "skipped", str(error)), unsupported=True, excused=not os.environ.get("CI")

@@ -22,10 +22,14 @@ from laila.system.runtime.concurrency import in_parallel
 
 
 class CheckFailed(Exception):
-    """The nodes did something that they must never do. `evidence` has one line for each finding."""
+    """The nodes did something that they must never do. `evidence` has one line for each finding.
 
-    def __init__(self, message: str, evidence: Sequence[str] = ()) -> None:
+    `promise` is the title of the one that is broken, for a step that tests several.
+    """
+
+    def __init__(self, message: str, evidence: Sequence[str] = (), promise: str = "") -> None:
         super().__init__(message)
+        self.promise = promise
         self.evidence = tuple(evidence)
 
 
@@ -133,9 +137,9 @@ class StepContext:
         """The names of the nodes."""
         return self.topology.names
 
-    def fail(self, message: str, evidence: Sequence[str] = ()) -> NoReturn:
-        """Fail the step. `evidence` has one line for each finding."""
-        raise CheckFailed(message, evidence)
+    def fail(self, message: str, evidence: Sequence[str] = (), *, promise: str = "") -> NoReturn:
+        """Fail the step, with the arguments of `CheckFailed`."""
+        raise CheckFailed(message, evidence, promise)
 
     def fail_on(self, findings: Sequence[str], message: str) -> None:
         """Fail the step if there are findings; they are its evidence."""

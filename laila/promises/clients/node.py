@@ -22,12 +22,12 @@ from laila.pools.entries import constant
 from laila.promises import values
 from laila.promises.clients.base import (
     CLIENT_NAME,
-    ClientBase,
     Request,
     mapping_option,
     option,
     string_field,
 )
+from laila.promises.clients.places import OWN_NODE, PLACE_OPERATIONS, PlaceOperations
 from laila.system.host_port import split_address
 from laila.trust.keyring import Role
 from laila.trust.secret import read_secret
@@ -55,7 +55,7 @@ def status_page(path: str, timeout: float, address: str = "") -> bytes:
         return bytes(answer.read(1 << 20))
 
 
-class NodeClient(ClientBase):
+class NodeClient(PlaceOperations):
     """A client for the memory of nodes.
 
     Options: `connect` (host:port of the node), `secret` (its file), `status` (host:port) and `wait` (seconds to wait
@@ -67,14 +67,16 @@ class NodeClient(ClientBase):
     ops: tuple[str, ...] = (
         *("memorize", "remember", "forget", "exists", "send", "wait"),
         *("peers", "ping", "status", "metrics"),
-        *("inventory", "identify", "footprint", "credential"),
+        *("inventory", "identify", "footprint", "replica_births", "credential"),
         *("mark", "take_turn", "find_marks", "remove_directory"),
+        *PLACE_OPERATIONS,
     )
 
     def open(self, options: Mapping[str, str]) -> None:
         from laila import codec
         from laila.peering.policy import Policy
 
+        super().open(options)
         codec.register(values.Colour)
         codec.register(values.Point)
         self._status = options.get("status", "")
@@ -93,6 +95,10 @@ class NodeClient(ClientBase):
                 if time.monotonic() > until:
                     raise
                 time.sleep(0.05)
+
+    def reach(self, request: Request) -> tuple[str, str | Path | None]:
+        address, credential = super().reach(request)
+        return address.replace(f"//{OWN_NODE}/", f"//{own_address()}/"), credential or Path(own_secret_file())
 
     def node(self, at: str | None) -> Any:
         """The proxy of the program's own node, or of another node through it."""
@@ -201,6 +207,11 @@ class NodeClient(ClientBase):
 
         return footprint()
 
+    def replica_births(self, request: Request, timeout: float) -> dict[str, Any]:
+        from laila.promises.clients.survey import replica_births
+
+        return replica_births()
+
     def credential(self, request: Request, timeout: float) -> dict[str, Any]:
         """Derive the write credential from the node's secret, as an operator does for applications."""
         from laila.trust.authorities import credential
@@ -246,9 +257,11 @@ class NodeClient(ClientBase):
 class ApplicationClient(NodeClient):
     """A client that runs apart from the nodes. It has no secret, and works through its latest `laila.connect`."""
 
-    ops = ("connect", "memorize", "forget")
+    ops = ("connect", "memorize", "forget", *PLACE_OPERATIONS)
 
     def open(self, options: Mapping[str, str]) -> None:
+        PlaceOperations.open(self, options)
+        self._latest = self.resources.enter_context(contextlib.ExitStack())
         self._peer_names = {}
 
     def node(self, at: str | None) -> Any:
@@ -258,9 +271,9 @@ class ApplicationClient(NodeClient):
         """Connect to `pool` at `address` with `credential`, and return the name of the `node` that answers there."""
         from laila.client import connect
 
-        self.resources.close()  # an open link to the same node would hide an address that leads nowhere
+        self._latest.close()  # an open link to the same node would hide an address that leads nowhere
         address = f"laila://{string_field(request, 'address')}/{string_field(request, 'pool')}"
-        self._connection = self.resources.enter_context(
+        self._connection = self._latest.enter_context(
             connect(address, secret=string_field(request, "credential"), timeout=timeout)
         )
         return {"node": self._connection._nodes().require().pick().name}

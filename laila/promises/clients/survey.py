@@ -64,6 +64,12 @@ def identify_pool(name: str) -> PoolIdentity:
         return pool.backend.identity()
 
 
+def replica_births() -> dict[str, int]:
+    """Return the time at which the files of each of the node's replicas were begun, in nanoseconds."""
+    replicas = node_config.load({}, os.environ).replicas
+    return {replica.name: (replica.path / ".laila/format").stat().st_mtime_ns for replica in replicas}
+
+
 def footprint() -> dict[str, int]:
     """Return the most `memory` that the node's process has needed, in bytes, and the number of its threads as `pids`.
 

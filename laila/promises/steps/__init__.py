@@ -9,16 +9,15 @@ from dataclasses import replace
 
 from laila.lab.run.steps import Step, session_step
 from laila.lab.run.system import START
-from laila.promises.stand_ins import LOCK_KEPT, WRITE_KEPT
 from laila.promises.steps import (
     agents,
     applications,
     crashes,
     deployment,
     large_values,
+    life,
     links,
     members,
-    replacements,
     replicas,
     services,
     volume,
@@ -116,19 +115,40 @@ VISIBLE = session_step(
     "An application may reach any node, so every node must serve what it has written to a pool that they share.",
     vital=True,
 )
-LOCK_OUTLASTS_NODE = session_step(
-    LOCK_KEPT,
-    "a lock outlasts another node's start",
-    replacements.lock_outlasts_a_start,
-    "A new pod or container must leave the volume as it is. A lock file that it removes is not stale: the next node "
-    "creates another one, and then two hold the same lock.",
+PLACES = session_step(
+    "places",
+    "all copies share locks and values",
+    applications.places_are_shared,
+    "The lab uses each address and directory from where its service runs, with that service's credential and user. "
+    "Two copies must exclude each other, and see each other's writes.",
+    vital=True,
+    needs_network=True,
+)
+NEW_CONTAINERS = session_step(
+    "recreate",
+    "it outlasts new containers",
+    life.outlasts_new_containers,
+    "Every upgrade replaces the containers, and runs the one-shot services and init containers again. Only the "
+    "volumes stay, with the owners and the files that they have by then.",
+    vital=True,
     disruptive=True,
 )
-WRITE_OUTLASTS_NODES = session_step(
-    WRITE_KEPT,
-    "a write outlasts all nodes",
-    replacements.write_outlasts_all_nodes,
-    "After an outage all nodes start again at once, and no other replica can repair what their starts have removed.",
+RESTARTS = session_step(
+    "restart",
+    "it outlasts restarts",
+    life.outlasts_restarts,
+    "A service may restart at any time, and `docker compose up` runs the one-shot services again, while others hold "
+    "locks. If a lock file is removed, the next holder creates another one, and then two hold the same lock.",
+    vital=True,
+    disruptive=True,
+)
+REBOOT = session_step(
+    "reboot",
+    "it outlasts a reboot",
+    life.outlasts_a_reboot,
+    "After a power cut, the engine starts the containers that have a restart policy in any order. It ignores "
+    "`depends_on`, and runs no one-shot service.",
+    vital=True,
     disruptive=True,
 )
 KEPT_RUNNING = session_step(
@@ -137,6 +157,7 @@ KEPT_RUNNING = session_step(
     services.services_kept_running,
     "A service that exits with an error although nothing has disturbed it does the same in the real deployment, where "
     "its restart policy may hide that.",
+    vital=True,
     needs_network=True,
 )
 WITHIN_LIMITS = session_step(

@@ -7,20 +7,20 @@ could get in.
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterator, Sequence
 from typing import Any
 
-from laila.lab.drivers.client_connection import OperationResult, RemoteClient
+from laila.errors import LabError
+from laila.lab.drivers.client_connection import OperationResult
 from laila.lab.drivers.deployment import Deployment, Entrance
 from laila.lab.run.client import ProgramClient
-from laila.lab.run.client_programs import START_TIMEOUT
 from laila.pools.pool_registry import ALPHA
-from laila.promises.commands import command
+from laila.promises.clients.places import PLACE_OPERATIONS
 from laila.promises.nodes import inventories, pools_of, surroundings, writable_shared_pools
 from laila.promises.session import LailaSession
-from laila.system.runtime.concurrency import wait_until
+from laila.promises.stand_ins import LOCKING
 
-_RETRY_INTERVAL = 0.5
 _REFUSALS = ("AuthenticationFailed", "AccessDenied", "UnknownPool")
 
 
@@ -29,6 +29,7 @@ def deployment_starts(session: LailaSession) -> str:
     known = surroundings(session.topology)
     if problem := known.files.start_problem or session.driver.require(Deployment).start_failure():
         session.fail(problem)
+    session.services_up_at = time.monotonic()
     titles = dict.fromkeys(one.title for one in known.applications if one.is_running)
     return f"the nodes are up, and so is {', '.join(titles)}" if titles else "the nodes are up"
 
@@ -83,6 +84,24 @@ def writes_are_visible(session: LailaSession) -> str:
     return f"{len(session.names)} nodes serve each write to the pool {', '.join(pools)}"
 
 
+def places_are_shared(session: LailaSession) -> str:
+    """Use every pool and directory in each of the ways that the nodes and the applications have."""
+    for node, program in session.clients.items():
+        if not set(PLACE_OPERATIONS) <= set(program.client.must("hello")["ops"]):
+            raise LabError(f"the laila on {node} is too old for this step")
+    places = session.witness.places
+    if places.problems:
+        session.fail(places.problems[0], places.problems[1:], promise=LOCKING)
+    session.witness.use()
+    session.not_covered += places.not_covered
+    shared = [
+        f"{place.title} ({', '.join(user.title for user in place.users)})"
+        for place in places
+        if place.users[1:]
+    ]
+    return "; ".join(shared) or "no two of them have a place in common"
+
+
 def _entrances(session: LailaSession) -> list[Entrance]:
     return [entrance for entrance in surroundings(session.topology).entrances if not entrance.not_checked]
 
@@ -97,31 +116,19 @@ def _writers(session: LailaSession, pool: str) -> Iterator[ProgramClient]:
 
 def _connect(session: LailaSession, entrance: Entrance, address: str, pool: str) -> tuple[ProgramClient, str]:
     """Return the application's program, connected to this address, and the name of the node that has answered."""
-    program = _program(session, entrance)
+    program = session.application(entrance)
     credential = _credential(session)
 
     def attempt() -> OperationResult:
         return session.op(program, "connect", address=address, pool=pool, credential=credential)
 
     # A policy may take a moment to admit a new pod, and a Service to list one that has just become ready.
-    outcome = wait_until(
-        attempt,
-        session.thresholds.heal_within,
-        interval=_RETRY_INTERVAL,
-        done=lambda outcome: outcome.ok or outcome.error in _REFUSALS,
+    outcome = session.wait_for_start(
+        attempt, session.thresholds.heal_within, done=lambda outcome: outcome.ok or outcome.error in _REFUSALS
     )
     if not outcome.ok:
         session.fail(f"{entrance.origin} cannot connect to {entrance.addresses[address]}: {outcome}")
     return program, outcome.result["node"]
-
-
-def _program(session: LailaSession, entrance: Entrance) -> ProgramClient:
-    if entrance.origin not in session.applications:
-        channel = session.driver.require(Deployment).open_application(entrance, command("application"))
-        client = RemoteClient(channel, session.names[0])
-        session.applications[entrance.origin] = ProgramClient(client, name="application")
-        client.handshake(f"the client in {entrance.origin}", START_TIMEOUT)
-    return session.applications[entrance.origin]
 
 
 def _credential(session: LailaSession) -> str:

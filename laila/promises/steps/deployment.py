@@ -223,9 +223,7 @@ def _not_ready(session: LailaSession) -> list[str]:
 def nodes_are_ready(session: LailaSession) -> str:
     """Every node reports that it is ready, which includes its pools and their servers."""
     within = session.thresholds.ready_within
-    _fail_on(
-        session, wait_until(partial(_not_ready, session), within, interval=_POLL_INTERVAL, done=operator.not_)
-    )
+    _fail_on(session, session.wait_for_start(partial(_not_ready, session), within, done=operator.not_))
     return f"{len(session.names)} nodes can use all their pools"
 
 

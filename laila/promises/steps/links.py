@@ -27,7 +27,7 @@ CRASH = re.compile(r'"event": ?"crashed"|^Traceback \(most recent call last\)|^F
 def all_links_connect(session: LailaSession) -> str:
     _require_compatible(session)
     links = session.topology.directed_links()
-    session.wait_for_links(session.thresholds.ready_within)
+    session.wait_for_links(session.thresholds.ready_within, is_start=True)
     last = max(session.links.matrix()[link].seen for link in links) - session.history.began
     return f"{len(links)} of {len(links)} directed links up, the last one {last:.1f} s into the run"
 

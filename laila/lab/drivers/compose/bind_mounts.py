@@ -19,7 +19,7 @@ import stat
 import tarfile
 import tempfile
 from collections.abc import Collection, Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from pathlib import Path, PurePosixPath
 from typing import Any
 
@@ -34,6 +34,8 @@ from laila.system.files.mounts import mount_of
 MAX_COPIED = 1 << 30
 """The maximum number of bytes that are sent to an engine on another machine for one run."""
 _TARGET = "/files"
+_HEAD_BYTES = 1 << 16
+"""How much of a directory's archive is read to see its first two entries."""
 _SUBPATH_VERSION = "1.45"
 """The version of the engine's API from which a part of a volume can be mounted."""
 
@@ -131,10 +133,47 @@ class BindSources:
             return False
         if has_parts and not version_gte(self._client.api.api_version, _SUBPATH_VERSION):
             return False
-        status = root.stat()
+        missing = [part.relative_to(root) for part in parts if not os.path.lexists(part)]
+        return self._mount_overlay(image, name, source, _directory("", root.stat()), missing)
+
+    def roots_with_files(self, volumes: Collection[str]) -> dict[str, tarfile.TarInfo]:
+        """Return the root directory of each of these volumes that is not empty. The user may be unable to read it."""
+        roots = {}
+        with self._empty_image() as image:
+            for volume in volumes:
+                with self._container(
+                    image, Mount(_TARGET, volume, read_only=True, no_copy=True)
+                ) as container:
+                    chunks, _ = container.get_archive(_TARGET, chunk_size=_HEAD_BYTES)
+                    with closing(chunks):
+                        head = next(chunks)
+                        while len(head) < _HEAD_BYTES and (more := next(chunks, b"")):
+                            head += more
+                with tarfile.open(fileobj=io.BytesIO(head)) as archive:
+                    root = archive.next()
+                    if root is not None and archive.next() is not None:
+                        roots[volume] = root
+        return roots
+
+    def overlays(self, directories: Mapping[str, tuple[str, tarfile.TarInfo]]) -> dict[str, str]:
+        """Create an overlay of each directory of the engine's machine, given with its owner and mode.
+
+        Returns the names of the new volumes by the same keys. One that the engine cannot mount is missing.
+        """
+        names = {key: f"{self._volume}-{number}" for number, key in enumerate(directories)}
+        with self._empty_image() as image:
+            return {
+                key: name
+                for key, name in names.items()
+                if self._mount_overlay(image, name, *directories[key])
+            }
+
+    def _mount_overlay(
+        self, image: str, name: str, source: str, root: tarfile.TarInfo, missing: Collection[Path] = ()
+    ) -> bool:
         # The root of an overlay has the owner and the mode of its upper directory.
-        layers = [_directory(f"{name}/upper", status), _directory(f"{name}/work")]
-        missing = [part for part in parts if not os.path.lexists(part)]
+        upper = _directory(f"{name}/upper").replace(uid=root.uid, gid=root.gid, mode=root.mode)
+        layers = [upper, _directory(f"{name}/work")]
         place = f"{self._put(image, _archive(layers))}/{name}"
         options = {
             "type": "overlay",
@@ -144,9 +183,7 @@ class BindSources:
         try:
             self._client.volumes.create(name, driver_opts=options, labels=self._labels)
             with self._container(image, Mount(_TARGET, name, no_copy=True)) as container:  # this mounts it
-                container.put_archive(
-                    _TARGET, _archive([_directory(str(part.relative_to(root))) for part in missing])
-                )
+                container.put_archive(_TARGET, _archive([_directory(str(part)) for part in missing]))
         except APIError:
             return False
         return True

@@ -1,11 +1,10 @@
-"""Records when the services beside a system's nodes exit with an error, and when the nodes themselves were away.
+"""Records when the services beside a system's nodes exit with an error.
 
 The engine restarts such a service by its policy, so a later look at its container would show nothing wrong.
 """
 
 from __future__ import annotations
 
-import math
 import time
 from collections.abc import Collection, Mapping
 from contextlib import ExitStack, suppress
@@ -25,21 +24,18 @@ _MAX_CRASHES = 1000
 class CrashWatch:
     """Follows the containers of a project from `start` until `close`.
 
-    `nodes` are the services of the system, and `extra` those that the lab has added for a step.
+    It leaves out the `ignored` services: the system's nodes, and those that the lab has added for a step.
     """
 
-    def __init__(
-        self, engine: RunEngine, project: str, nodes: Collection[str], extra: Collection[str]
-    ) -> None:
+    def __init__(self, engine: RunEngine, project: str, ignored: Collection[str]) -> None:
         self._engine = engine
         self._project = project
-        self._nodes = nodes
-        self._extra = extra
+        self._ignored = ignored
         self._following = ExitStack()
         self._signalled: set[str] = set()
         """The services that were told to stop through the engine, which only the lab does."""
-        self._down_since: dict[str, float] = {}
-        self._outages: list[tuple[float, float]] = []
+        self._began = time.monotonic()
+        self._started: dict[str, float] = {}
         self.crashes: list[Crash] = []
 
     def start(self) -> None:
@@ -49,27 +45,23 @@ class CrashWatch:
     def close(self) -> None:
         self._following.close()
 
-    def outages(self) -> list[tuple[float, float]]:
-        return [*self._outages, *((since, math.inf) for since in self._down_since.copy().values())]
-
     def _note(self, event: Mapping[str, Any]) -> None:
         action = event.get("Action")
         attributes = event["Actor"]["Attributes"]
         service = attributes.get(SERVICE_LABEL, "")
-        if service in self._extra:
+        if service in self._ignored:
             return
         now = time.monotonic()
         if action == "start":
             self._signalled.discard(service)
-            if (since := self._down_since.pop(service, None)) is not None:
-                self._outages.append((since, now))
-        elif action == "kill" or (action == "die" and service in self._nodes):
+            self._started[service] = now
+        elif action == "kill":
             self._signalled.add(service)
-            self._down_since.setdefault(service, now)
         elif service not in self._signalled:
             code = int(attributes.get("exitCode", 0))
             if code and len(self.crashes) < _MAX_CRASHES:
-                self.crashes.append(Crash(f"the service {service}", now, code, self._output(event)))
+                uptime = now - self._started.get(service, self._began)
+                self.crashes.append(Crash(f"the service {service}", now, code, self._output(event), uptime))
 
     def _output(self, event: Mapping[str, Any]) -> str:
         """Return the last words of the run that has ended. The next one may have begun already."""

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import secrets
 import time
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
+from pathlib import PurePosixPath
 from typing import Any
 
 from laila.errors import LabError
@@ -14,15 +14,17 @@ from laila.lab.drivers.base import NodeState, unsupported_reason
 from laila.lab.drivers.capabilities import ResourceLimits
 from laila.lab.drivers.compose import exposure, rejections, storage
 from laila.lab.drivers.compose.crashes import CrashWatch
-from laila.lab.drivers.compose.file import PROJECT_LABEL, REPLICA_OF, one_shot_dependencies
-from laila.lab.drivers.compose.lifecycle import COMPLETION_TIMEOUT, OwnedServices
+from laila.lab.drivers.compose.file import PROJECT_LABEL, REPLICA_OF
+from laila.lab.drivers.compose.lifecycle import OwnedServices
 from laila.lab.drivers.compose.project import ComposeProject
 from laila.lab.drivers.compose.services import environment_of, service_of
 from laila.lab.drivers.compose.source import ContainerSource
+from laila.lab.drivers.compose.twins import Twins, volumes_of
 from laila.lab.drivers.deployment import (
     CLIENT_MEMORY,
     TIGHT_MEMORY,
     Application,
+    Copy,
     Crash,
     Deployment,
     Entrance,
@@ -31,9 +33,9 @@ from laila.lab.drivers.deployment import (
     address_at,
 )
 from laila.lab.drivers.docker import containers
-from laila.lab.drivers.docker.engine import NO_OWN_NETWORK
 from laila.lab.drivers.docker.nodes import ContainerDriver
 from laila.lab.drivers.docker.run_engine import LAB_MOUNTS
+from laila.system.files.text_files import decode
 from laila.system.line_channel import LineChannel
 from laila.system.runtime.concurrency import wait_until
 from laila.system.tables import build
@@ -56,6 +58,7 @@ class ComposeDeployment(Deployment):
         self._project = project
         self._driver = driver
         self._engine = driver.engine
+        self.twins = Twins(driver.engine)
         self._crash_watch: CrashWatch | None = None
 
     def storage(self, name: str) -> Mapping[str, Storage]:
@@ -86,17 +89,20 @@ class ComposeDeployment(Deployment):
         reason = reason or self._source.start_failure(allows_one_shots=allows_one_shots)
         if not reason and self._crash_watch is None:
             topology = self._driver.topology
-            nodes = {service_of(topology, name) for name in topology.system_names}
-            extra = {service_of(topology, node.name) for node in topology.extra_nodes}
-            self._crash_watch = CrashWatch(self._engine, self._project.name, nodes, extra)
+            added = (node.name for node in topology.extra_nodes if not node.application)
+            ignored = {service_of(topology, name) for name in (*topology.system_names, *added)}
+            self._crash_watch = CrashWatch(self._engine, self._project.name, ignored)
             self._crash_watch.start()
         return reason
 
-    def crashes(self) -> Sequence[Crash] | None:
-        return None if self._crash_watch is None else self._crash_watch.crashes.copy()
+    def crashes(self) -> Sequence[Crash]:
+        return () if self._crash_watch is None else self._crash_watch.crashes.copy()
 
-    def outages(self) -> Sequence[tuple[float, float]]:
-        return () if self._crash_watch is None else self._crash_watch.outages()
+    def is_at_rest(self, but: Collection[Application]) -> bool:
+        topology = self._driver.topology
+        nodes = [service_of(topology, name) for name in topology.system_names]
+        copies = [copy.name for application in but for copy in application.copies]
+        return isinstance(self._source, OwnedServices) and self._source.is_at_rest([*nodes, *copies])
 
     def close(self) -> None:
         if self._crash_watch is not None:
@@ -118,14 +124,29 @@ class ComposeDeployment(Deployment):
                         environment_of(container),
                         tuple(map(str, exposure.mount_points(self._project.original, name))),
                         tuple(reference["source"] for reference in service.get("secrets") or ()),
+                        copies=self._copies_of(name),
                     )
                 )
         return applications
 
-    def entrance_of(self, application: Application, ports: Mapping[str, int]) -> Entrance:
-        return Entrance(
-            f"a container on the networks of {application.key}", place={"service": application.key}
-        )
+    def _copies_of(self, service: str) -> tuple[Copy, ...]:
+        names = [name for name, one in self._project.services.items() if one.get(REPLICA_OF, name) == service]
+        return tuple(Copy(name, volumes_of(self._project.container(name))) for name in names)
+
+    def volumes(self, name: str) -> Mapping[str, PurePosixPath]:
+        return volumes_of(self._driver.container(name))
+
+    def read(self, application: Application, path: str) -> str:
+        def fetch() -> bytes:
+            with suppress(self._engine.errors.NotFound):
+                return containers.fetch(self._project.container(application.key), path)[1] or b""
+            return b""
+
+        return decode(self._engine.request(f"read {path} of {application.key}", fetch), "replace")
+
+    def entrance_of(self, application: Application, ports: Mapping[str, int], copy: int = 0) -> Entrance:
+        service = application.copies[copy].name
+        return Entrance(f"a container on the networks of {service}", copy=service)
 
     def access(self, application: Application, node: str, path: str) -> str:
         table = self._project.original
@@ -144,41 +165,11 @@ class ComposeDeployment(Deployment):
         return self._driver.container(self._driver.topology.system_names[0])
 
     def open_application(self, entrance: Entrance, argv: Sequence[str]) -> LineChannel:
-        client = self._engine.client
-        if service := entrance.place.get("service"):
-            model = self._project.container(service)
-            networks = model.attrs["NetworkSettings"]["Networks"]
-        else:
-            model = self._first_node()
-            networks = {entrance.place["network"]: {}}
-        settings = model.attrs["HostConfig"]
-        mode = settings["NetworkMode"]
-        is_attached = not service or not mode.startswith(NO_OWN_NETWORK)
-
-        def start() -> containers.ContainerProgram:
-            container = client.containers.create(
-                self._first_node().attrs["Image"],
-                entrypoint=["sleep", "infinity"],
-                name=self._engine.name(f"application-{secrets.token_hex(3)}"),
-                labels=self._engine.labels(),
-                network_mode=next(iter(networks)) if is_attached else mode,
-                extra_hosts=settings.get("ExtraHosts") or None,
-                dns=settings.get("Dns") or None,
-                dns_search=settings.get("DnsSearch") or None,
-                healthcheck={"test": ["NONE"]},
-                cap_drop=["ALL"],
-                security_opt=["no-new-privileges"],
-            )
-            if is_attached:
-                # The SDK takes the links of a network only when it connects a container.
-                client.api.disconnect_container_from_network(container.id, next(iter(networks)))
-                for network, endpoint in networks.items():
-                    links = [tuple(link.split(":", 1)) for link in endpoint.get("Links") or ()]
-                    client.api.connect_container_to_network(container.id, network, links=links or None)
-            container.start()
-            return containers.ContainerProgram(client.api, container.id, argv)
-
-        return LineChannel(self._engine.request(f"start {entrance.origin}", start))
+        node = self._first_node()
+        if entrance.copy:
+            model = self._project.container(entrance.copy)
+            return self.twins.open(argv, node.attrs["Image"], model, with_volumes=entrance.has_volumes)
+        return self.twins.open(argv, node.attrs["Image"], node, {entrance.place["network"]: {}})
 
     def is_inside(self, host: str, *, with_volume: bool = False) -> bool:
         if self._driver.borrowed:
@@ -198,25 +189,6 @@ class ComposeDeployment(Deployment):
                         one["RW"] and one["Destination"] not in LAB_MOUNTS for one in mounts
                     )
         return False
-
-    def initialize(self, names: Collection[str]) -> None:
-        services = self._project.services
-        nodes = [service_of(self._driver.topology, name) for name in names]
-        self._project.recreate(nodes)
-        for name in names:
-            self._driver.refresh(name)
-        for service in dict.fromkeys(
-            other for node in nodes for other in one_shot_dependencies(services, node)
-        ):
-            container = self._project.container(service)
-            self._engine.request(f"start {service}", container.start)
-            ended = self._engine.request(
-                f"wait for {service}", partial(container.wait, timeout=COMPLETION_TIMEOUT)
-            )
-            if code := ended["StatusCode"]:
-                raise LabError(
-                    f"{service} exited with code {code} when it ran again, as at every `docker compose up`"
-                )
 
     def raise_limits(self, name: str, *, has_started: bool) -> NodeLimits:
         if self._driver.borrowed or unsupported_reason(self._driver, ResourceLimits):

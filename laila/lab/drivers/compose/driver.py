@@ -17,6 +17,7 @@ from laila.lab.drivers.compose.commands import CommandAccess
 from laila.lab.drivers.compose.deployment import ComposeDeployment
 from laila.lab.drivers.compose.health import READY_TIMEOUT
 from laila.lab.drivers.compose.inspection import Inspection
+from laila.lab.drivers.compose.life import ComposeLife
 from laila.lab.drivers.compose.lifecycle import OwnedServices
 from laila.lab.drivers.compose.nodes import compose_files, peer_address
 from laila.lab.drivers.compose.project import ComposeProject, read_services
@@ -31,6 +32,7 @@ from laila.lab.drivers.docker.containers import output_of
 from laila.lab.drivers.docker.nodes import ContainerDriver
 from laila.lab.drivers.docker.run_engine import LAB_MOUNTS
 from laila.lab.drivers.docker.sdk_output import AttachedSdkOutput
+from laila.lab.drivers.life import Life
 from laila.lab.drivers.linux import disks
 from laila.lab.drivers.run_registry import Run
 from laila.lab.remote import supervisor
@@ -86,6 +88,8 @@ class ComposeDriver(ContainerDriver):
             self._capabilities[CommandAccess] = CommandAccess(self._project, self.engine)
             self._capabilities[Confinement] = self._project.firewall
             self._capabilities[Inspection] = Inspection(self)
+            assert isinstance(self._source, OwnedServices)
+            self._capabilities[Life] = ComposeLife(self._project, self, self._source, self._deployment.twins)
 
     # -- the run
 
@@ -144,7 +148,11 @@ class ComposeDriver(ContainerDriver):
     def other_logs(self) -> dict[str, bytes]:
         nodes = {service_of(self.topology, name) for name in self.topology.all_names}
         others = () if self.borrowed else self._project.services.keys() - nodes
-        return {service: output_of(self._project.find(service), timestamps=True) for service in others}
+        return {
+            service: self._project.earlier_logs.get((service, True), b"")
+            + output_of(self._project.find(service), timestamps=True)
+            for service in others
+        }
 
     def address(self, name: str) -> NodeAddress:
         return NodeAddress(self.host(name), self._ports(name))

@@ -17,7 +17,7 @@ import os
 import re
 import shutil
 import tempfile
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -317,6 +317,26 @@ def network_owner(service: Mapping[str, Any]) -> str:
     """The service whose network this one uses; empty when there is none."""
     kind, _, owner = str(service.get("network_mode")).partition(":")
     return owner if kind == "service" else ""
+
+
+def owners(service: Table) -> Iterator[str]:
+    """Yield the services in whose namespaces this one runs."""
+    for key in ("network_mode", "pid", "ipc"):
+        kind, _, owner = str(service.get(key) or "").partition(":")
+        if kind == "service":
+            yield owner
+
+
+def with_dependencies(services: Table, name: str) -> set[str]:
+    """Return a service and all that it depends on, directly or not."""
+    found = set()
+    waiting = [name]
+    while waiting:
+        service = waiting.pop()
+        if service in services and service not in found:
+            found.add(service)
+            waiting += services[service].get("depends_on") or ()
+    return found
 
 
 def own_names(table: Table) -> set[str]:

@@ -22,6 +22,8 @@ _RECHECK_DELAY = 1.0
 """Seconds to wait after a failed health check that the lab has asked podman to run."""
 _DEFAULT_INTERVAL = 30.0
 _DEFAULT_RETRIES = 3
+_DEFAULT_START_INTERVAL = 5.0
+_EAGER_INTERVAL = "400ms"
 _UNITS = {"h": 3600, "m": 60, "s": 1, "ms": 1e-3, "us": 1e-6, "µs": 1e-6, "ns": 1e-9}
 _LOG_LINES = 200
 _NO_PROGRAM = re.compile(r"executable file not found|^/bin/(ba)?sh: .*not found$", re.MULTILINE)
@@ -120,6 +122,29 @@ def concentrate_at_start(services: Collection[Table]) -> None:
             start_period += interval * (check.get("retries") or _DEFAULT_RETRIES)
             check |= {"interval": f"{_DEFAULT_INTERVAL:g}s", "retries": _DEFAULT_RETRIES}
         check |= {"start_period": f"{start_period:.3f}s", "start_interval": "500ms"}
+
+
+def hasten(service: Table, container: Any) -> None:
+    """Let the engine see early that a service is healthy, without seeing any earlier that it is not.
+
+    Failures do not count during `start_period`, so that now lasts until the first check whose failure would count.
+    """
+    if not is_checked(container):
+        return
+    check = container.attrs["Config"]["Healthcheck"]
+    first_counted = check.get("Interval", 0) / 1e9 or _DEFAULT_INTERVAL
+    if period := check.get("StartPeriod", 0) / 1e9:
+        first_counted = period + (check.get("StartInterval", 0) / 1e9 or _DEFAULT_START_INTERVAL)
+    own = service.get("healthcheck") or {}
+    service["healthcheck"] = own | {
+        "start_period": f"{first_counted:.3f}s",
+        "start_interval": _EAGER_INTERVAL,
+    }
+
+
+def is_starting(container: Any) -> bool:
+    """Whether a container runs, and its health check has not passed yet."""
+    return container.status == "running" and _health(container).get("Status") == "starting"
 
 
 def _seconds(duration: str) -> float:

@@ -10,8 +10,8 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Collection, Mapping
-from contextlib import ExitStack, suppress
+from collections.abc import Collection, Iterator, Mapping
+from contextlib import ExitStack, contextmanager, suppress
 from datetime import datetime, timedelta
 from functools import partial
 from typing import Any
@@ -28,6 +28,7 @@ from laila.lab.drivers.compose.services import service_of
 from laila.lab.drivers.compose.source import ContainerSource
 from laila.lab.drivers.docker import events, podman
 from laila.lab.drivers.docker.nodes import ContainerDriver
+from laila.system.runtime.concurrency import in_parallel
 
 COMPLETION_TIMEOUT = 600.0
 """Seconds that a one-shot service may take. A compose file sets no limit."""
@@ -38,6 +39,10 @@ does in the engine, where the longest is a minute.
 STABLE_AFTER = 10.0
 """Seconds after which a restarted node counts as stable, and its backoff is reset."""
 _MAX_CRASHES = 5
+_LONE_CRASHES = 2
+"""The exits of a service after which it is given up, if nothing that it may need was starting. The first one's run may
+have begun earlier.
+"""
 _ONLY_START = ("--detach", "--no-deps", "--no-recreate", "--no-build", "--pull", "never")
 _CRASH_WINDOW = 5.0
 """Seconds for which a service that the engine has restarted must run, before it counts as up."""
@@ -56,8 +61,10 @@ class OwnedServices(ContainerSource):
         self._topology = topology
         self._node_names = {service_of(topology, name): name for name in topology.names}
         """For each service that is a node, its node."""
+        self.active: list[str] = []
+        """The services that `docker compose up` starts, each after its dependencies."""
         self._unstarted: list[str] = []
-        """The services that were never started, each after its dependencies."""
+        """Those that are waiting for their start."""
         self._started_early: set[str] = set()
         """Nodes that were started before `start` asked for them, while another node waited for its dependencies."""
         self._never_ready: set[str] = set()
@@ -73,6 +80,8 @@ class OwnedServices(ContainerSource):
         self._turned_unhealthy: set[str] = set()
         """The services whose health checks have given up since the start, even if they have passed later."""
         self._health_events = ExitStack()
+        self._restarts_at_rest: dict[str, int] = {}
+        """How often the engine had restarted a service when everything else had started."""
 
     # -- the project
 
@@ -80,11 +89,11 @@ class OwnedServices(ContainerSource):
         """Create the project, and start the services that are not nodes and have nothing to wait for."""
         self._project.create()
         if self._topology.preparation.judges_start:
-            filters = {"event": "health_status", "label": f"{PROJECT_LABEL}={self._project.name}"}
-            self._health_events.enter_context(events.following(self._engine, filters, self._note_health))
+            self._follow_health()
         extra = {service_of(self._topology, node.name) for node in self._topology.extra_nodes}
         services = compose_file.in_order(self._project.services)
-        self._unstarted = [service for service in services if service not in extra]
+        self.active = [service for service in services if service not in extra]
+        self._unstarted = self.active.copy()
         self._never_ready = {node.name for node in self._topology.nodes if node.needs_peers}
         self._start_unblocked(set(self._unstarted) - set(self._node_names), {})
 
@@ -122,51 +131,69 @@ class OwnedServices(ContainerSource):
 
     def start_failure(self, *, allows_one_shots: bool) -> str:
         """Wait until every service is up. Returns why one is not, or why `docker compose up --wait` would fail."""
-        services = self._project.services
-        awaited = {
-            other
-            for service in services
-            for other, options in self._depends_on(service).items()
-            if options.get("condition") == COMPLETED
-        }
-        extra = {service_of(self._topology, node.name) for node in self._topology.extra_nodes}
-        expected = [service for service in services if service in self._project.original["services"]]
-        expected = [service for service in expected if service not in awaited | extra]
+        original = self._project.original["services"]
         try:
-            for service in awaited:  # the failure of an optional one has stopped nothing
-                self._condition_met(service, COMPLETED, time.monotonic(), COMPLETION_TIMEOUT)
-            running = self._wait_until_up(expected, allows_one_shots)
+            services = [service for service in self.active if service in original]
+            running = self.wait_until_up(services, services if allows_one_shots else None)
             # Compose has rules of its own, which differ between its versions, such as on disabled health checks.
             options = ["--wait", f"--wait-timeout={READY_TIMEOUT:.0f}", *_ONLY_START]
             self._project.run("complete `up --wait`", ["up", *options, *running], 2 * READY_TIMEOUT)
         except LabError as error:
             return str(error)
         finally:
-            self.close()
+            self.stop_judging_health()
         return ""
+
+    @contextmanager
+    def judging_start(self) -> Iterator[None]:
+        """Judge a further start: within the block, a service fails as soon as it is unhealthy."""
+        self._follow_health()
+        try:
+            yield
+        finally:
+            self.stop_judging_health()
+
+    def stop_judging_health(self) -> None:
+        self._health_events.close()
+        self._turned_unhealthy.clear()
+
+    def _follow_health(self) -> None:
+        filters = {"event": "health_status", "label": f"{PROJECT_LABEL}={self._project.name}"}
+        self._health_events.enter_context(events.following(self._engine, filters, self._note_health))
 
     def _note_health(self, event: Mapping[str, Any]) -> None:
         if event.get("Action") == "health_status: unhealthy":
             self._turned_unhealthy.add(event["Actor"]["Attributes"][SERVICE_LABEL])
 
-    def _wait_until_up(self, services: Collection[str], allows_one_shots: bool) -> list[str]:
-        """Wait until these services are up or have done their work, and return those that run. Raises LabError."""
+    def wait_until_up(self, services: Collection[str], may_finish: Collection[str] | None) -> list[str]:
+        """Wait until these services are up or have done their work, and return those that run. Raises LabError.
+
+        Of those that no other service awaits, `may_finish` may end with code 0. If it is None, compose's rule applies.
+        """
         began = time.monotonic()
+        awaited = {
+            other
+            for service in self._project.services
+            for other, options in self._depends_on(service).items()
+            if options.get("condition") == COMPLETED
+        }
+        for service in awaited.intersection(services):  # the failure of an optional one has stopped nothing
+            self._condition_met(service, COMPLETED, began, COMPLETION_TIMEOUT)
         first_seen: dict[tuple[str, int], float] = {}
         """When each service was first seen to be ready, after each number of restarts."""
         while True:
             running = []
             waiting = []
-            for service in services:
+            for service in (service for service in services if service not in awaited):
                 container = self._project.container(service)
-                if service in self._turned_unhealthy:
-                    raise LabError(
-                        f"{service} became unhealthy before it was up{health.evidence(container)}; if it is only "
-                        "slow, give its health check a longer `start_period`"
-                    )
-                if self._has_done_its_work(service, container):
-                    if not allows_one_shots:
+                if _has_succeeded(container) and not self._is_system_node(service):
+                    if may_finish is None:
                         self._require_unnoticed_exit(service, container)
+                    elif service not in may_finish:
+                        raise LabError(
+                            f"{service} exited with code 0, although it kept running at first"
+                            f"{health.evidence(container)}"
+                        )
                     continue
                 running.append(service)
                 now = time.monotonic()
@@ -182,9 +209,19 @@ class OwnedServices(ContainerSource):
                 return running
             time.sleep(POLL_INTERVAL)
 
-    def _has_done_its_work(self, service: str, container: Any) -> bool:
-        state = container.attrs["State"]
-        return state["Status"] == "exited" and not state["ExitCode"] and service not in self._node_names
+    def _is_system_node(self, service: str) -> bool:
+        return service in self._node_names and not self._topology.node(self._node_names[service]).application
+
+    def has_done_its_work(self, service: str) -> bool:
+        return _has_succeeded(self._project.container(service))
+
+    def is_at_rest(self, but: Collection[str]) -> bool:
+        """Whether the services other than these have nothing left to do for their start. This takes a second."""
+        others = [service for service in self.active if service not in (*but, *self._unstarted)]
+        containers = [
+            one for one in map(self._project.container, others) if not one.attrs.get("RestartCount")
+        ]
+        return not any(map(health.is_starting, containers)) and not self._project.is_busy(but)
 
     def _require_unnoticed_exit(self, service: str, container: Any) -> None:
         """Raise LabError if compose would have seen that a service has exited, and failed."""
@@ -198,6 +235,48 @@ class OwnedServices(ContainerSource):
                 f"{service} exited with code 0, which fails `docker compose up --wait`{health.evidence(container)}; "
                 f"if it is a one-shot service, let another one depend on it with `condition: {COMPLETED}`"
             )
+
+    # -- many services, for the events of `life`
+
+    def stop_all(self, services: Collection[str], grace: int) -> None:
+        """Stop services as compose does, or with a `grace` of 0 kill them at once."""
+        nodes = [self._node_names[service] for service in services if service in self._node_names]
+        for name in nodes:
+            self._hold_down(name)
+        if grace:
+            self._project.run(
+                "stop the services", ["stop", f"--timeout={grace}", *services], COMPLETION_TIMEOUT
+            )
+        else:
+            in_parallel(self._cut_power, services)
+        for name in nodes:
+            self._driver.refresh(name)
+            self._were_ready.discard(name)
+            self._restarts.pop(name, None)
+        self._restarts_at_rest.clear()
+
+    def _cut_power(self, service: str) -> None:
+        container = self._project.container(service)
+        if container.status in ("running", "restarting"):
+            with suppress(self._engine.errors.APIError):  # it has just exited
+                container.kill("SIGKILL")
+        self._engine.request(f"stop {service}", partial(container.stop, timeout=0))
+
+    def start_in_order(self, services: Collection[str]) -> None:
+        """Start stopped services as `docker compose up` does. Raises LabError."""
+        self._held_down -= {self._node_names.get(service) for service in services}
+        self._unstarted = [service for service in self.active if service in services]
+        self._bring_up(set(services))
+        self._started_early.clear()
+
+    def start_at_boot(self, service: str) -> None:
+        """Start a stopped service as the engine does, without its dependencies and hooks. Raises LabError."""
+        start = self._project.container(service).start
+        if name := self._node_names.get(service):
+            self._driver.launch(name, start)
+            self._held_down.discard(name)
+        else:
+            self._engine.request(f"start {service}", start)
 
     # -- one node
 
@@ -316,7 +395,7 @@ class OwnedServices(ContainerSource):
                     self._start_service(service, container)
 
     def _bring_up(self, services: set[str]) -> None:
-        """Start these services for the first time. While they wait, start every other service that can be started."""
+        """Start these waiting services. While they wait, start every other service that can be started."""
         waiting_since: dict[str, float] = {}
         self._start_unblocked(services, waiting_since)
         while services.intersection(self._unstarted):
@@ -375,7 +454,10 @@ class OwnedServices(ContainerSource):
         waited = time.monotonic() - since
         container = self._project.container(service)
         if condition == HEALTHY:
+            self._require_healthy_start(service, container)
             health.run_health_check(container)
+        if condition != STARTED and self._is_in_crash_loop(service, container):
+            raise LabError(f"{service} keeps exiting{health.evidence(container)}")
         try:
             return health.condition_met(container, condition, name or service, waited, timeout)
         except LabError:
@@ -387,15 +469,33 @@ class OwnedServices(ContainerSource):
                 return False
             raise
 
+    def _require_healthy_start(self, service: str, container: Any) -> None:
+        if service in self._turned_unhealthy and self._node_names.get(service) not in self._were_ready:
+            raise LabError(
+                f"{service} became unhealthy before it was up{health.evidence(container)}; if it is only slow, give "
+                "its health check a longer `start_period`"
+            )
+
+    def _is_in_crash_loop(self, service: str, container: Any) -> bool:
+        """Whether the engine keeps restarting a service, although those that it may wait for have all started."""
+        count = container.attrs.get("RestartCount", 0)
+        if not count or container.status != "restarting":
+            return False
+        if service not in self._restarts_at_rest:
+            if self.is_at_rest(but=[service]):
+                self._restarts_at_rest[service] = self._project.container(service).attrs["RestartCount"]
+            return False
+        return bool(count >= max(_MAX_CRASHES, self._restarts_at_rest[service] + _LONE_CRASHES))
+
     def _keeps_crashing(self, name: str) -> bool:
         """Whether a node has never started, although the services that it may wait for have nothing left to do."""
         count, _ = self._restarts.get(name, (0, 0.0))
-        is_first = self._topology.preparation.for_command and name not in self._were_ready
-        return (
-            is_first
-            and count >= _MAX_CRASHES
-            and not self._project.is_busy(but=service_of(self._topology, name))
-        )
+        preparation = self._topology.preparation
+        is_first = (preparation.for_command or preparation.judges_start) and name not in self._were_ready
+        if not is_first or count < _MAX_CRASHES:
+            return False
+        crashing = [service_of(self._topology, node) for node in self._restarts.copy()]
+        return not self._project.is_busy(but=crashing)
 
     def _ensure_running(self, name: str) -> bool:
         """Restart a node by its policy if it has exited. Returns whether it is running now."""
@@ -411,3 +511,8 @@ class OwnedServices(ContainerSource):
     def _containers(self) -> list[Any]:
         containers = [resource for kind, resource in self._engine.resources() if kind == "container"]
         return [container for container in containers if SERVICE_LABEL in container.labels]
+
+
+def _has_succeeded(container: Any) -> bool:
+    state = container.attrs["State"]
+    return bool(state["Status"] == "exited" and not state["ExitCode"])

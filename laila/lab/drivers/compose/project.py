@@ -46,6 +46,7 @@ from laila.lab.drivers.linux import clock_shift, disks
 from laila.lab.remote import supervisor
 from laila.lab.topology import HERE, Topology
 from laila.lab.topology.passwords import in_secret_files
+from laila.system.runtime.concurrency import in_parallel
 
 if TYPE_CHECKING:
     from laila.lab.drivers.compose.bind_mounts import BindSources
@@ -73,6 +74,8 @@ class ComposeProject:
         self._builds = Builds(engine.client, self.run)
         self.original: Table = {"name": "", "services": {}, "volumes": {}}
         """The project as it is outside the lab, once this process has created its copy."""
+        self._table: Table = {}
+        """The adapted table, likewise."""
         self.left_out: dict[str, str] = {}
         """The services of inactive profiles that the copy lacks because of a way out, each with what to do."""
         self._host_reference = ""
@@ -84,7 +87,7 @@ class ComposeProject:
 
     def create(self) -> None:
         """Create all networks, volumes and containers."""
-        table = self._adapted_table()
+        table = self._table = self._adapted_table()
         compose_file.write(self.file, table)
         try:
             if not self._topology.preparation.is_built:
@@ -106,20 +109,24 @@ class ComposeProject:
             library = tar_of(clock_shift.LIBRARY, clock_shift.library(), 0o755, 0)
             self._engine.request("fill the clock volume", lambda: container.put_archive(CLOCKS_DIR, library))
 
-    def recreate(self, services: Collection[str]) -> None:
-        """Give stopped services new containers, as `docker compose down` and `up` would. Raises LabError.
+    def recreate(self, volumes: Mapping[str, str]) -> None:
+        """Give all services, which are stopped, new containers, as `docker compose down` and `up` would.
 
-        One whose container another service shares, as its network or for its volumes, keeps it.
+        `volumes` has the names of other volumes for some keys. Raises LabError.
         """
-        shared = {owner for settings in self.services.values() for owner in _owners(settings)}
-        if not (replaced := [service for service in services if service not in shared]):
-            return
-        for service in replaced:
-            self._engine.request(f"remove {service}", partial(self._remove, service))
-        options = ["--no-start", "--no-deps", "--no-build", "--pull", "never"]
-        self.run(
-            f"create {', '.join(replaced)} again", ["up", *options, *replaced], compose_file.CREATE_TIMEOUT
-        )
+        if not self.earlier_logs and has_start_interval(
+            self._engine.client
+        ):  # these are the first containers
+            for name in self.services:
+                health.hasten(self._table["services"][name], self.container(name))
+        replaced = {key: {"name": name, "external": True} for key, name in volumes.items()}
+        table = self._table | {"volumes": self._table["volumes"] | replaced}
+        # Podman removes no container whose namespace another one is in.
+        guests = [name for name, service in self.services.items() if any(compose_file.owners(service))]
+        for names in (guests, self.services.keys() - guests):
+            self._engine.request("remove the containers", partial(in_parallel, self._remove, names))
+        compose_file.write(self.file, table)
+        self.run("create the containers again", ["create", "--no-build"], compose_file.CREATE_TIMEOUT)
 
     def _remove(self, service: str) -> None:
         container = self.container(service)
@@ -199,14 +206,14 @@ class ComposeProject:
                 return [str(error)]
         return []
 
-    def is_busy(self, but: str = "") -> bool:
-        """Whether a service, other than this one, uses the processor as it would to start. This takes a second."""
+    def is_busy(self, but: Collection[str] = ()) -> bool:
+        """Whether a service, other than these, uses the processor as it would to start. This takes a second."""
         api = self._engine.client.api
 
         def seconds_used() -> dict[str, float]:
             used = {}
             for container in api.containers(filters={"label": f"{PROJECT_LABEL}={self.name}"}):
-                if container["Labels"][SERVICE_LABEL] != but:
+                if container["Labels"][SERVICE_LABEL] not in but:
                     with suppress(self._engine.errors.APIError, KeyError):  # it has just exited
                         stats = api.stats(container["Id"], stream=False, one_shot=True)
                         used[container["Id"]] = stats["cpu_stats"]["cpu_usage"]["total_usage"] / 1e9
@@ -381,7 +388,7 @@ class ComposeProject:
             topology, {name: way for name, way in refused.items() if name not in optional}
         )
         for name in optional:
-            needed = _with_dependencies(services, name)
+            needed = compose_file.with_dependencies(services, name)
             if causes := {other: way for other, way in refused.items() if other in needed}:
                 self.left_out[name] = confinement.refusal(topology, causes)
         table["services"] = compose_file.without(table, self.left_out)["services"]
@@ -459,7 +466,7 @@ class ComposeProject:
         if self._topology.preparation.for_command or self._spares_data:
             self._engine.request(
                 "receive the files that the services mount",
-                lambda: self._bind_sources("copies").protect(
+                lambda: self.bind_sources("copies").protect(
                     table, is_local=self._is_local, but=real_directories
                 ),
             )
@@ -484,7 +491,8 @@ class ComposeProject:
         engine = self._engine
         return engine.job is None and bool(engine.client.endpoint.socket) and not in_container()
 
-    def _bind_sources(self, volume: str) -> BindSources:
+    def bind_sources(self, volume: str) -> BindSources:
+        """Return what makes files visible to the engine, in volumes of the run whose names end like this."""
         from laila.lab.drivers.compose.bind_mounts import BindSources  # it imports the SDK
 
         engine = self._engine
@@ -504,7 +512,7 @@ class ComposeProject:
                 for service in table["services"].values():
                     service["volumes"].append(shared.copy())
             if not self._is_local:
-                self._bind_sources("files").relocate(table, compose_file.directory(self.files))
+                self.bind_sources("files").relocate(table, compose_file.directory(self.files))
 
         self._engine.request("receive the files that the services mount", relocate)
 
@@ -563,28 +571,6 @@ class ComposeProject:
         nodes = {service_of(self._topology, name): name for name in self._topology.all_names}
         others = [service for service in table["services"] if service not in nodes]
         return nodes | {other: f"{other}.service" if other in nodes.values() else other for other in others}
-
-
-def _owners(service: Table) -> Iterator[str]:
-    """Yield the services whose containers this one shares a namespace or volumes with."""
-    for key in ("network_mode", "pid", "ipc"):
-        kind, _, owner = str(service.get(key) or "").partition(":")
-        if kind == "service":
-            yield owner
-    for reference in service.get("volumes_from") or ():
-        yield reference.removeprefix("service:").partition(":")[0]
-
-
-def _with_dependencies(services: Table, name: str) -> set[str]:
-    """Return a service and all that it depends on, directly or not."""
-    found = set()
-    waiting = [name]
-    while waiting:
-        service = waiting.pop()
-        if service in services and service not in found:
-            found.add(service)
-            waiting += services[service].get("depends_on") or ()
-    return found
 
 
 def read_services(

@@ -15,7 +15,6 @@ from collections.abc import Iterator
 from contextlib import suppress
 
 from laila.lab.drivers.compose import file as compose_file
-from laila.lab.drivers.compose import subnets
 from laila.lab.drivers.compose.file import Table
 from laila.lab.drivers.compose.ports import FixedPort, fixed_ports
 from laila.lab.drivers.docker.engine import NO_OWN_NETWORK, error_summary
@@ -54,7 +53,6 @@ def in_files(table: Table) -> Iterator[str]:
 
 def on_engine(table: Table, engine: RunEngine, image: str) -> Iterator[str]:
     """Yield the reasons for which a normalized table would not start on this engine. `image` is any that it has."""
-    yield from subnets.contested_addresses(table)
     yield from _missing_resources(table, engine)
     yield from _failing_log_drivers(table, engine, image)
     if engine.remote_reason:

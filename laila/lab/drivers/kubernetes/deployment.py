@@ -9,6 +9,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import cached_property, partial
+from pathlib import PurePosixPath
 from typing import Any
 
 from laila.errors import LabError
@@ -17,13 +18,15 @@ from laila.lab.drivers.deployment import (
     CLIENT_MEMORY,
     TIGHT_MEMORY,
     Application,
+    Copy,
+    Crash,
     Deployment,
     Entrance,
     NodeLimits,
     Storage,
     address_at,
 )
-from laila.lab.drivers.kubernetes import helpers, pod_status, references, rollouts
+from laila.lab.drivers.kubernetes import helpers, pod_status, references, rollouts, twins
 from laila.lab.drivers.kubernetes.clients import restricted_pod
 from laila.lab.drivers.kubernetes.cluster import spec_of
 from laila.lab.drivers.kubernetes.entrances import (
@@ -37,6 +40,7 @@ from laila.lab.drivers.kubernetes.entrances import (
 from laila.lab.drivers.kubernetes.helpers import HelperPods
 from laila.lab.drivers.kubernetes.manifests import NAMESPACE_NAME, Object, nested
 from laila.lab.drivers.kubernetes.namespace import RUN_LABEL
+from laila.lab.drivers.kubernetes.neighbours import Neighbours
 from laila.lab.drivers.kubernetes.pods import NodePods, workload_of
 from laila.lab.drivers.kubernetes.storage import missing_objects
 from laila.system.files.text_files import decode
@@ -53,11 +57,16 @@ _TIMEOUT = 30.0
 class PodDeployment(Deployment):
     """The pods of the kubernetes driver. Those of an attached namespace keep their limits."""
 
-    def __init__(self, driver: Driver, pods: NodePods, helper_pods: HelperPods) -> None:
+    def __init__(
+        self, driver: Driver, pods: NodePods, helper_pods: HelperPods, neighbours: Neighbours
+    ) -> None:
         self._driver = driver
         self._pods = pods
         self._cluster = pods.cluster
         self._helpers = helper_pods
+        self._neighbours = neighbours
+        self._copies: dict[str, Object] = {}
+        """The spec of each pod of an application, by its name. An event may have replaced the pod since."""
         self._limits: dict[str, NodeLimits] = {}
         """By the UID of each pod whose limits the lab has tried to raise, the former ones."""
 
@@ -91,6 +100,7 @@ class PodDeployment(Deployment):
     def start_failure(self, *, allows_one_shots: bool = False) -> str:
         if failure := rollouts.failure(self._pods):
             return failure
+        self._neighbours.watch()
         # The rollout of a CronJob succeeds without its credential.
         for title, pod in () if allows_one_shots or self._driver.borrowed else self._other_pods.items():
             volumes = [one for one in pod["spec"].get("volumes") or () if references.has_credential(one)]
@@ -100,6 +110,9 @@ class PodDeployment(Deployment):
             ):
                 return f"{title} cannot get its credential: {missing}"
         return ""
+
+    def crashes(self) -> Sequence[Crash]:
+        return self._neighbours.crashes()
 
     def applications(self) -> Sequence[Application]:
         """Return each container of each other workload. The system's own jobs, such as backups, are none."""
@@ -116,10 +129,39 @@ class PodDeployment(Deployment):
                 tuple(mount["mountPath"] for mount in container.get("volumeMounts") or ()),
                 tuple(references.mounted_secrets(pod["spec"], container)),
                 is_running="name" in pod["metadata"],
+                copies=tuple(self._copies_of(title, container["name"])),
             )
             for title, pod in self._other_pods.items()
             for container in pod["spec"]["containers"]
         ]
+
+    def _copies_of(self, title: str, container: str) -> Iterator[Copy]:
+        for pod in self._neighbours.pods():
+            name = pod.metadata.name
+            if title == (workload_of(pod) or f"pod/{name}"):
+                spec = self._copies[name] = self._plain_spec(pod)
+                for own in (one for one in spec["containers"] if one["name"] == container):
+                    yield Copy(name, twins.volumes_of(spec, own), self._why_private(spec))
+
+    def _why_private(self, pod: Object) -> str:
+        """A helper would tie such a claim to its machine, where the application's next pod may not run."""
+        if reason := self._pods.denied([("get", "", "persistentvolumeclaims")]):
+            return reason
+        read = self._cluster.core.read_namespaced_persistent_volume_claim
+        for name in twins.claims_of(pod).values():
+            claim = self._cluster.find(f"read the claim {name}", read, name, self._pods.namespace)
+            if claim is None or "ReadWriteMany" not in claim.spec.access_modes:
+                return f"the claim {name} is not ReadWriteMany"
+        return ""
+
+    def volumes(self, name: str) -> Mapping[str, PurePosixPath]:
+        container = self._cluster.api.sanitize_for_serialization(self._pods.container_spec(name))
+        return twins.volumes_of(self._plain_spec(self._pods.get(name)), container)
+
+    def read(self, application: Application, path: str) -> str:
+        pod = self._other_pods[application.key]["spec"]
+        keys = (key for container in pod["containers"] for key in references.secrets_at(pod, container, path))
+        return next(filter(None, (self.secret(*key) for key in keys)), "")
 
     @cached_property
     def _other_pods(self) -> dict[str, Object]:
@@ -186,14 +228,17 @@ class PodDeployment(Deployment):
                 if any(content.encode() in base64.b64decode(value or "") for content in contents):
                     yield secret["metadata"]["name"], key
 
-    def entrance_of(self, application: Application, ports: Mapping[str, int]) -> Entrance:
+    def entrance_of(self, application: Application, ports: Mapping[str, int], copy: int = 0) -> Entrance:
         """The lab's pod has only the labels that the policies ask for, so that no Service of the user's selects it."""
         (entrance,) = self.entrances(ports)
         if entrance.problem or entrance.not_checked:
             return entrance
         port = self._node_port(*next(iter(ports.items())))
         pod = OtherPod(application.title, self._other_pods[application.key]["metadata"].get("labels", {}))
-        return replace(entrance, problem=blocked(port, self._policies(), self._namespace_labels(), pod))
+        problem = blocked(port, self._policies(), self._namespace_labels(), pod)
+        return replace(
+            entrance, problem=problem, copy=application.copies[copy].name if application.copies else ""
+        )
 
     def entrances(self, ports: Mapping[str, int]) -> Sequence[Entrance]:
         needed = [
@@ -242,10 +287,11 @@ class PodDeployment(Deployment):
         return list(map(self._cluster.api.sanitize_for_serialization, items))
 
     def open_application(self, entrance: Entrance, argv: Sequence[str]) -> LineChannel:
-        pod = self._helpers.ensure(_PURPOSE, partial(self._create_application, entrance.place), {})
+        purpose = f"the volumes of {entrance.copy}" if entrance.has_volumes else _PURPOSE
+        pod = self._helpers.ensure(purpose, partial(self._create_application, entrance, purpose), {})
         return LineChannel(self._helpers.spawn(pod, argv))
 
-    def _create_application(self, labels: Mapping[str, str]) -> None:
+    def _create_application(self, entrance: Entrance, purpose: str) -> None:
         name = self._driver.topology.system_names[0]
         node = self._pods.get(name).spec
         container = self._pods.container_spec(name)
@@ -253,9 +299,11 @@ class PodDeployment(Deployment):
             context.run_as_user for context in (container.security_context, node.security_context) if context
         )
         user = next(filter(None, users), self._driver.topology.user)
-        pod = restricted_pod(self._helpers, _PURPOSE, container.image, labels, user)
+        pod = restricted_pod(self._helpers, purpose, container.image, entrance.place, user)
         # The image may exist only for the nodes' machines.
         pod["spec"] |= {"nodeSelector": node.node_selector, "tolerations": node.tolerations}
+        if entrance.has_volumes:
+            twins.imitate(pod["spec"], self._copies[entrance.copy])
         self._helpers.create(pod)
 
     def secret(self, name: str, key: str) -> str:

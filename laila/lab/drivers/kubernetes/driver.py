@@ -52,12 +52,15 @@ from laila.lab.drivers.kubernetes.containers import PodContainers, PodSignals
 from laila.lab.drivers.kubernetes.deployment import PodDeployment
 from laila.lab.drivers.kubernetes.forwarding import PortForwards
 from laila.lab.drivers.kubernetes.helpers import HelperPods
+from laila.lab.drivers.kubernetes.life import PodLife
 from laila.lab.drivers.kubernetes.logs import PodLogs
 from laila.lab.drivers.kubernetes.machines import MachineHelpers
 from laila.lab.drivers.kubernetes.namespace import RunNamespace, default_name
+from laila.lab.drivers.kubernetes.neighbours import Neighbours
 from laila.lab.drivers.kubernetes.placement import PodPlacement
 from laila.lab.drivers.kubernetes.pods import NodePods
 from laila.lab.drivers.kubernetes.sdk_output import PodSdkOutput
+from laila.lab.drivers.life import Life
 from laila.lab.drivers.run_registry import Run
 from laila.lab.remote import supervisor
 from laila.lab.topology import BESIDE, POD, Topology
@@ -137,6 +140,7 @@ class KubernetesDriver(Driver):
         self.pods = pods
         self._own_namespace = RunNamespace(self, pods)
         self._logs = PodLogs(self, pods)
+        self._neighbours = Neighbours(self, pods)
         self._sdk_output = PodSdkOutput(self, pods)
         self._forwards = PortForwards(pods)
         self._helpers = HelperPods(self, pods)
@@ -156,7 +160,7 @@ class KubernetesDriver(Driver):
             Pausing: signals,
             Shells: PodShells(self),
             Pods: self._placement,
-            Deployment: PodDeployment(self, pods, self._helpers),
+            Deployment: PodDeployment(self, pods, self._helpers, self._neighbours),
             Agents: PodAgents(self.topology.test_name, pods, self._machines, self._client_pod),
             SdkOutput: self._sdk_output,
             Packets: packets,
@@ -165,6 +169,7 @@ class KubernetesDriver(Driver):
         }
         if not self.borrowed:
             self._capabilities[Confinement] = self._own_namespace.egress
+            self._capabilities[Life] = PodLife(self, pods, self._neighbours)
 
     # -- the run
 
@@ -250,6 +255,12 @@ class KubernetesDriver(Driver):
 
     def logs(self, name: str, *, timestamps: bool = False) -> bytes:
         return self._logs.read(self.topology.node(name).name, timestamps=timestamps)
+
+    def other_logs(self) -> dict[str, bytes]:
+        if self.borrowed or not self.run.facts.get("installed"):
+            return {}
+        nodes = {pod.metadata.name for pod in map(self.pods.find, self.topology.names) if pod is not None}
+        return {name: log for name, log in self._neighbours.logs().items() if name not in nodes}
 
     def address(self, name: str) -> NodeAddress:
         client = self.topology.client

@@ -22,6 +22,8 @@ A container that has exited while it waited for the nodes is restarted after up 
 _PULL_TIMEOUT = 180.0
 """Further seconds for a pod whose containers have not all started yet."""
 _STABLE_AFTER = 5.0
+_LONE_RESTARTS = 3
+"""The restarts after which a pod is given up, once it has nothing to wait for. The kubelet takes 30 s for them."""
 _POLL_INTERVAL = 0.5
 _LOG_LINES = 200
 
@@ -63,14 +65,16 @@ class _Stopwatch:
         return now - self._current.setdefault(key, self._previous.get(key, now))
 
 
-def failure(pods: NodePods) -> str:
+def failure(pods: NodePods, *, with_jobs: bool = True) -> str:
     """Wait until every workload has its ready pods. Returns why one does not; empty if all do. Raises LabError."""
     stopwatch = _Stopwatch()
     since: dict[tuple[str, int], float] = {}
     """When each workload reached each number of ready pods. Those of a StatefulSet may start one after another."""
+    lone_restarts: dict[str, int] = {}
+    """How often a workload's pod had restarted when all others were ready."""
     while True:
         stopwatch.next_round()
-        jobs = _list(pods, "Job", pods.cluster.batch.list_namespaced_job)
+        jobs = _list(pods, "Job", pods.cluster.batch.list_namespaced_job) if with_jobs else []
         if failed := next(_failed_jobs(pods, jobs), ""):
             return failed
         unready = [*_unready(pods, stopwatch), *_unfinished_jobs(pods, jobs)]
@@ -84,6 +88,10 @@ def failure(pods: NodePods) -> str:
                     unready.remove(one)
                 continue
             is_stuck = pod_status.start_failure(one.pod) and stopwatch.seen_for(one.title) > FAILURE_TIMEOUT
+            is_last = len({other.title for other in unready}) == 1
+            restarts = _restarts(one.pod)
+            if is_last and restarts >= lone_restarts.setdefault(one.title, restarts) + _LONE_RESTARTS:
+                return f"{one.title} keeps exiting: {_cause(pods, one.name, one.pod)}"
             if is_stuck or waited > _patience(one.pod):
                 return f"{one.title} did not become ready within {waited:.0f} s: {_cause(pods, one.name, one.pod)}"
         if not unready:
@@ -152,6 +160,10 @@ def _is_up(pod: Any, stopwatch: _Stopwatch) -> bool:
         return False
     restarts = sum(status.restart_count for status in pod.status.container_statuses)
     return not restarts or stopwatch.seen_for(pod.metadata.uid, restarts) > _STABLE_AFTER
+
+
+def _restarts(pod: Any | None) -> int:
+    return sum(status.restart_count for status in pod_status.statuses(pod))
 
 
 def _patience(pod: Any | None) -> float:

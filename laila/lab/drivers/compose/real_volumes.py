@@ -1,0 +1,62 @@
+"""The named volumes that the real deployment has on this engine. A copy sees them through overlays."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from functools import cached_property, partial
+from typing import TYPE_CHECKING, Any
+
+from laila.lab.drivers.compose.project import ComposeProject
+from laila.lab.drivers.docker.run_engine import RunEngine
+
+if TYPE_CHECKING:
+    import tarfile
+
+
+class RealVolumes:
+    """Finds the volumes of a project outside the lab. Nothing here writes to them. Methods raise LabError."""
+
+    def __init__(self, project: ComposeProject, engine: RunEngine) -> None:
+        self._project = project
+        self._engine = engine
+
+    @cached_property
+    def candidates(self) -> dict[str, str]:
+        """The real name of each volume that the copy has as a new one, by its key. `storage` treats the others."""
+        original = self._project.original
+        mounted = {mount.get("source") for one in original["services"].values() for mount in one["volumes"]}
+        return {
+            key: volume["name"]
+            for key, volume in original["volumes"].items()
+            if key in mounted and volume and not volume.get("external") and not volume.get("driver_opts")
+        }
+
+    @property
+    def names(self) -> dict[str, str]:
+        """Those of the `candidates` that have files. An empty volume is filled from the image, as a new one is."""
+        return {key: self.candidates[key] for key in self._roots}
+
+    def overlays(self) -> dict[str, str]:
+        """Create an overlay of each volume, and return their names by key. One that cannot be mounted is missing."""
+        sources = self._project.bind_sources("real")
+        return self._engine.request("mount overlays of your volumes", partial(sources.overlays, self._roots))
+
+    @cached_property
+    def _roots(self) -> dict[str, tuple[str, tarfile.TarInfo]]:
+        """The directory of each volume that has files, on the engine's machine, with its owner and mode."""
+
+        def find() -> dict[str, tuple[str, tarfile.TarInfo]]:
+            directories = {}
+            for key, name in self.candidates.items():
+                with suppress(self._engine.errors.NotFound):
+                    volume: dict[str, Any] = self._engine.client.api.inspect_volume(name)
+                    if volume["Driver"] == "local" and not volume["Options"]:
+                        directories[key] = name, volume["Mountpoint"]
+            if not directories:
+                return {}
+            roots = self._project.bind_sources("real").roots_with_files(
+                [name for name, _ in directories.values()]
+            )
+            return {key: (path, roots[name]) for key, (name, path) in directories.items() if name in roots}
+
+        return self._engine.request("look at the project's volumes", find)

@@ -1,0 +1,247 @@
+"""Finds where a deployment keeps locks and values, and who reaches each of these places in which way.
+
+In the project of `laila init`, these are
+
+    the pool cluster                 node1, node2 and node3, each through itself
+    the pool durable of node1        node1 alone; and so on for each node and persistent pool
+    LAILA_STORE of tickets           both copies of the service, with their own address and credential
+
+All users of a place must see each other's writes, and exclude each other.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field, replace
+from pathlib import PurePosixPath
+
+from laila.errors import BadConfig
+from laila.lab.drivers.base import Driver
+from laila.lab.drivers.deployment import Application, Deployment, Entrance, uses_real_storage
+from laila.promises.clients.places import OWN_NODE
+from laila.promises.commands import run_directory
+from laila.promises.nodes import (
+    cluster_pool,
+    denied,
+    inventories,
+    locks_on_nodes,
+    persistent_pools,
+    shared_pools,
+    surroundings,
+    writable_shared_pools,
+)
+from laila.promises.services import credential_file, given_addresses
+from laila.promises.stand_ins import LOCKING, REPLICAS, has_real_volume
+from laila.replication.addresses import DEFAULT_POOL, SCHEME, NodesAddress
+from laila.trust.secret import CREDENTIAL_PREFIXES
+
+LOCKS = "LAILA_LOCKS"
+STORE = "LAILA_STORE"
+_MAX_COPIES = 2
+
+
+@dataclass(frozen=True, slots=True)
+class User:
+    """One way to a place."""
+
+    title: str
+    origin: str | Entrance
+    """A node, or where an application runs."""
+    address: str
+    credential: str = field(default="", repr=False)
+    variable: str = ""
+    """The application's variable that has the address, if there is one."""
+
+
+@dataclass(slots=True)
+class Place:
+    """A pool or a directory, with everyone who uses it."""
+
+    title: str
+    users: list[User]
+    has_locks: bool = True
+    has_values: bool = True
+    lasts: bool = True
+    """Whether its values and tokens must outlast all containers."""
+
+    @property
+    def is_directory(self) -> bool:
+        return self.users[0].address.startswith("/")
+
+    @property
+    def promise(self) -> str:
+        """The promise that a lost or unseen value breaks."""
+        return LOCKING if self.is_directory else REPLICAS
+
+
+class Places:
+    """The places of a deployment whose nodes have been surveyed.
+
+    Attributes:
+        problems: The mistakes that need no attempt, because an application lacks a mount.
+        not_covered: The addresses that the lab cannot use, each as the end of a sentence.
+    """
+
+    def __init__(self, driver: Driver) -> None:
+        self._driver = driver
+        self._topology = driver.topology
+        self._deployment = driver.require(Deployment)
+        self._applications = [one for one in surroundings(self._topology).applications if one.copies]
+        self._found: dict[tuple[str, ...], Place] = {}
+        self.problems: list[str] = []
+        self.not_covered: list[str] = []
+        self._add_nodes()
+        for application in self._applications:
+            self._add_application(application)
+
+    def __iter__(self) -> Iterator[Place]:
+        return iter(self._found.values())
+
+    def _add_nodes(self) -> None:
+        topology = self._topology
+        nodes = topology.system_names
+        for pool in writable_shared_pools(topology):
+            users = [User(node, node, f"{SCHEME}{OWN_NODE}/{pool}") for node in nodes]
+            has_locks = locks_on_nodes(topology) and pool == cluster_pool(topology)
+            self._found["nodes", pool] = Place(f"the pool {pool}", users, has_locks)
+        for node in nodes:
+            for pool in persistent_pools(topology, node):
+                user = User(node, node, f"{SCHEME}{OWN_NODE}/{pool}")
+                self._found[node, "own", pool] = Place(f"the pool {pool} of {node}", [user], has_locks=False)
+        if has_real_volume(topology):
+            users = [
+                User(node, node, self._on_volume(inventories(topology)[node].volumes[0])) for node in nodes
+            ]
+            self._found["volume",] = Place("the shared volume", users)
+
+    def _on_volume(self, volume: str) -> str:
+        return f"{run_directory(self._driver, volume)}/life"
+
+    def _add_application(self, application: Application) -> None:
+        addresses = {name: value for name, value in given_addresses(application) if value.startswith(SCHEME)}
+        directories = {}
+        for variable in (STORE, LOCKS):
+            value = application.environment.get(variable, "")
+            if value.removeprefix("flock:").startswith("/"):
+                directories[variable] = value.removeprefix("flock:").partition("?")[0]
+            elif value and not value.startswith(SCHEME):
+                self.not_covered.append(
+                    f"{variable} of {application.title}, which is not on the nodes or a volume"
+                )
+        credential = self._credential(application)
+        for variable, value in addresses.items() if credential else ():
+            self._add_address(application, variable, value, credential)
+        for variable, directory in directories.items():
+            self._add_directory(application, variable, directory, bool(credential))
+        if credential and not directories:
+            is_on_volume = self._add_shared_volume(application)
+            if not is_on_volume and not any(given_addresses(application)):
+                self.not_covered.append(
+                    f"the address that {application.title} uses, because no variable has it"
+                )
+
+    def _credential(self, application: Application) -> str:
+        texts = list(application.environment.values())
+        if file := credential_file(application):
+            texts.insert(0, self._deployment.read(application, file).strip())
+        return next((text for text in texts if text.startswith(CREDENTIAL_PREFIXES)), "")
+
+    def _users(
+        self, application: Application, address: str, credential: str = "", variable: str = ""
+    ) -> Iterator[User]:
+        ports = {node: inventory.ports["peers"] for node, inventory in inventories(self._topology).items()}
+        for number, copy in enumerate(application.copies[:_MAX_COPIES]):
+            entrance = self._deployment.entrance_of(application, ports, number)
+            has_volumes = address.startswith("/")
+            if why := entrance.not_checked or (copy.why_private if has_volumes else ""):
+                self.not_covered.append(
+                    f"{variable or 'the shared volume'} of {application.title}, because {why}"
+                )
+                return
+            yield User(copy.name, replace(entrance, has_volumes=has_volumes), address, credential, variable)
+
+    def _add(self, key: tuple[str, ...], place: Place) -> None:
+        if key in self._found:
+            self._found[key].users += place.users
+        elif place.users:
+            self._found[key] = place
+
+    def _add_address(self, application: Application, variable: str, value: str, credential: str) -> None:
+        topology = self._topology
+        value = value.partition("?")[0]  # the options of locks
+        try:
+            address = NodesAddress.parse(value, DEFAULT_POOL)
+        except BadConfig:  # the step that dials it has reported that
+            return
+        first = topology.system_names[0]
+        pools = inventories(topology)[first].pools
+        is_spared = address.name in {*denied(topology), *surroundings(topology).spared_pools}
+        if address.name not in pools or is_spared or not all(":" in node for node in address.nodes):
+            return  # a store for backups, or a gap that the verdict names
+        title = f"{variable} of {application.title}"
+        users = list(self._users(application, value, credential, variable))
+        if address.name in shared_pools(topology):
+            can_lock = locks_on_nodes(topology) or pools[address.name].kind != "s3"
+            key = "application", address.name, address.application
+            self._add(key, Place(title, users, has_locks=can_lock or variable == LOCKS))
+        else:
+            lasts = address.name in persistent_pools(topology, first)
+            self._add(("address", value), Place(title, users, has_locks=variable == LOCKS, lasts=lasts))
+
+    def _add_directory(
+        self, application: Application, variable: str, path: str, has_credential: bool
+    ) -> None:
+        title = f"{variable} of {application.title}"
+        if _location(application.copies[0].volumes, path) is None:
+            self._judge_private_directory(application, variable, path, has_credential)
+        elif uses_real_storage(self._topology):
+            self.not_covered.append(f"{title}, which may be in your real storage")
+        elif variable == LOCKS:
+            users = list(self._users(application, path, variable=variable))
+            self._add((LOCKS, path), Place(title, users, has_values=False, lasts=False))
+        else:
+            # The directory belongs to a store, which overlooks only this name.
+            own = f"{path}/.laila-lab-{self._driver.run.run_id}"
+            users = list(self._users(application, own, variable=variable))
+            self._add((STORE, application.key, path), Place(title, users))
+
+    def _judge_private_directory(
+        self, application: Application, variable: str, path: str, has_credential: bool
+    ) -> None:
+        others = [
+            other
+            for other in self._applications
+            if other is not application
+            and other.environment.get(variable) == application.environment[variable]
+        ]
+        if others and not has_credential:
+            return  # an `env_file` may give the variable to all services
+        where = f"{variable} of {application.title} is {path}, which is on no volume"
+        if variable == STORE:
+            self.problems.append(f"{where}, so its data ends with the container; mount one there")
+        elif others or len(application.copies) > 1:
+            self.problems.append(f"{where}, so each container has locks of its own; mount one there")
+        else:
+            self.not_covered.append(f"{variable} of {application.title}, which only its own container sees")
+
+    def _add_shared_volume(self, application: Application) -> bool:
+        """Make an application a user of the nodes' volume, if it has that. Its code may name any directory there."""
+        if (place := self._found.get(("volume",))) is None:
+            return False
+        node = self._topology.system_names[0]
+        volume = _location(self._deployment.volumes(node), inventories(self._topology)[node].volumes[0])
+        for point, source in application.copies[0].volumes.items():
+            if volume is not None and volume.is_relative_to(source):
+                place.users += self._users(
+                    application, self._on_volume(str(point / volume.relative_to(source)))
+                )
+                return True
+        return False
+
+
+def _location(volumes: Mapping[str, PurePosixPath], path: str) -> PurePosixPath | None:
+    """Return the files behind a path of a container, or None if they are its own."""
+    if not (above := [point for point in volumes if PurePosixPath(path).is_relative_to(point)]):
+        return None
+    point = max(above, key=len)
+    return volumes[point] / PurePosixPath(path).relative_to(point)
