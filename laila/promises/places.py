@@ -52,6 +52,11 @@ class User:
     variable: str = ""
     """The application's variable that has the address, if there is one."""
 
+    @property
+    def own_directory(self) -> str:
+        """The directory in that variable. In a store, the lab works one level below."""
+        return self.address if self.variable == LOCKS else str(PurePosixPath(self.address).parent)
+
 
 @dataclass(slots=True)
 class Place:
@@ -87,7 +92,7 @@ class Places:
         self._topology = driver.topology
         self._deployment = driver.require(Deployment)
         self._applications = [one for one in surroundings(self._topology).applications if one.copies]
-        self._found: dict[tuple[str, ...], Place] = {}
+        self._found: dict[tuple[object, ...], Place] = {}
         self.problems: list[str] = []
         self.not_covered: list[str] = []
         self._add_nodes()
@@ -95,7 +100,12 @@ class Places:
             self._add_application(application)
 
     def __iter__(self) -> Iterator[Place]:
-        return iter(self._found.values())
+        """Yield each place once. Users may mean the same one for several reasons."""
+        seen: list[Place] = []
+        for place in sorted(self._found.values(), key=lambda place: -len(place.users)):
+            if not any(all(user in other.users for user in place.users) for other in seen):
+                seen.append(place)
+                yield place
 
     def _add_nodes(self) -> None:
         topology = self._topology
@@ -160,11 +170,11 @@ class Places:
                 return
             yield User(copy.name, replace(entrance, has_volumes=has_volumes), address, credential, variable)
 
-    def _add(self, key: tuple[str, ...], place: Place) -> None:
+    def _add(self, key: tuple[object, ...], place: Place) -> None:
         if key in self._found:
             self._found[key].users += place.users
         elif place.users:
-            self._found[key] = place
+            self._found[key] = replace(place, users=place.users.copy())
 
     def _add_address(self, application: Application, variable: str, value: str, credential: str) -> None:
         topology = self._topology
@@ -180,30 +190,42 @@ class Places:
             return  # a store for backups, or a gap that the verdict names
         title = f"{variable} of {application.title}"
         users = list(self._users(application, value, credential, variable))
-        if address.name in shared_pools(topology):
+        is_shared = address.name in shared_pools(topology)
+        key = "address", address.name, address.application or is_shared or value
+        if is_shared:
             can_lock = locks_on_nodes(topology) or pools[address.name].kind != "s3"
-            key = "application", address.name, address.application
             self._add(key, Place(title, users, has_locks=can_lock or variable == LOCKS))
-        else:
-            lasts = address.name in persistent_pools(topology, first)
-            self._add(("address", value), Place(title, users, has_locks=variable == LOCKS, lasts=lasts))
+            return
+        lasts = address.name in persistent_pools(topology, first)
+        self._add(key, Place(title, users, has_locks=False, lasts=lasts))
+        # Such a pool has no locks. A single program may need none, but its copies do.
+        if (place := self._found.get(key)) and (variable == LOCKS or (variable == STORE and place.users[1:])):
+            place.has_locks = True
+        elif variable == STORE:
+            self.not_covered.append(f"locks at {title}, because its pool belongs to one node and has none")
 
     def _add_directory(
         self, application: Application, variable: str, path: str, has_credential: bool
     ) -> None:
         title = f"{variable} of {application.title}"
-        if _location(application.copies[0].volumes, path) is None:
+        if (location := _location(application.copies[0].volumes, path)) is None:
             self._judge_private_directory(application, variable, path, has_credential)
         elif uses_real_storage(self._topology):
             self.not_covered.append(f"{title}, which may be in your real storage")
         elif variable == LOCKS:
             users = list(self._users(application, path, variable=variable))
-            self._add((LOCKS, path), Place(title, users, has_values=False, lasts=False))
+            place = Place(title, users, has_values=False, lasts=False)
+            # Those who work on the same data mean the same locks.
+            for key in (path, location, application.environment.get(STORE)):
+                if key is not None:
+                    self._add((LOCKS, key), place)
         else:
             # The directory belongs to a store, which overlooks only this name.
             own = f"{path}/.laila-lab-{self._driver.run.run_id}"
-            users = list(self._users(application, own, variable=variable))
-            self._add((STORE, application.key, path), Place(title, users))
+            place = Place(title, list(self._users(application, own, variable=variable)))
+            program = application.image, application.entrypoint, application.command
+            self._add((STORE, path, program), place)
+            self._add((STORE, location), place)
 
     def _judge_private_directory(
         self, application: Application, variable: str, path: str, has_credential: bool

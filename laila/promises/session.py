@@ -28,7 +28,7 @@ from laila.lab.run.client_programs import START_TIMEOUT, ProgramKey
 from laila.lab.run.load import aimed_faults
 from laila.lab.run.session import SystemSession
 from laila.lab.run.steps import SkipStep, StepContext
-from laila.lab.topology import Topology, VolumeSpec
+from laila.lab.topology import ComposeSpec, Topology, VolumeSpec
 from laila.lab.workloads.base import ClientId, Workload
 from laila.promises.commands import client_argv, command, common_options, run_directory
 from laila.promises.entrances import entrances_of
@@ -60,6 +60,7 @@ PATIENT = "patient"
 """The variant of a `replicas` program whose operations wait until a step's fault is healed."""
 _EXIT_DELAY = 2.0
 """Seconds that a driver may take to notice that a node has exited."""
+_USUALLY_READY_WITHIN = 5.0
 _STUCK_AFTER = 10.0
 """Seconds in which nodes that have everything they need get ready, even on a busy machine."""
 _PATIENT_FOR = 2.0
@@ -188,12 +189,30 @@ class LailaSession(SystemSession):
             self.join(node)  # faster than the health check of a container
 
     def wait_ready(self, node: str) -> None:
-        self.driver.wait_ready(node, self.thresholds.ready_within)
-        if self._is_application(node):
-            return
+        if self._is_application(node) or not self._soon_says_ready(node):
+            self.driver.wait_ready(node, self.thresholds.ready_within)
+        if not self._is_application(node):
+            self._ensure_client(node)
+
+    def _ensure_client(self, node: str) -> None:
         program = self.clients.get(node)
         if program is None or not program.client.call("ping").ok:  # a client usually survives a pause
             self.join(node)
+
+    def _soon_says_ready(self, node: str) -> bool:
+        """Ask a compose project's node itself. Its next health check may be far off, and no traffic waits for that."""
+        if self._deployment is None or not isinstance(self.topology.source, ComposeSpec):
+            return False
+
+        def is_ready() -> bool:
+            answer = self.clients[node].client.call("status")
+            return answer.ok and answer.result["status"]["ready"]
+
+        try:
+            self._ensure_client(node)
+        except LabError:  # it has exited, and the driver knows its restart policy
+            return False
+        return wait_until(is_ready, _USUALLY_READY_WITHIN, interval=0.1)
 
     def attach(self, nodes: Sequence[str], *, healthy: bool) -> None:
         if own := [node for node in nodes if node in self.names]:

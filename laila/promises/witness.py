@@ -56,6 +56,22 @@ class Witness:
         """Let all users of each place write, read each other's values, and take turns at a lock."""
         self._for_each(lambda record: self._use(record, when))
 
+    def use_real_directories(self, when: str) -> None:
+        """Like `use`, on other files than the copy's own. Applications must be able to use those that exist."""
+
+        def use(record: _Record) -> None:
+            fresh = _Record(record.place, readers=record.readers)
+            for user in (user for user in fresh.writers if user.variable):
+                outcome = self._op(user, "closed_at", path=user.own_directory)
+                if path := outcome.result["path"] if outcome.ok else f"its directory: {outcome}":
+                    self._session.fail(
+                        f"{when.strip()}, the user of {user.title} may not use {path}", promise=LOCKING
+                    )
+            self._use(fresh, when)
+
+        directories = [record for record in self._records if record.place.is_directory]
+        in_parallel(use, directories, wait_on_interrupt=False)
+
     @contextmanager
     def across(
         self, event: str, stopped: Collection[str], suspects: Callable[[Place], str]

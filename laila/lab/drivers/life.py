@@ -34,7 +34,7 @@ class Life(Capability):
         raise NotImplementedError
 
     def real_volumes(self) -> Sequence[str]:
-        """Return the names of the real deployment's volumes that have files, and that the copy has only empty."""
+        """Return the names of the real deployment's volumes on whose files the copy can be started."""
         return ()
 
     def start_on_real_volumes(self) -> str:

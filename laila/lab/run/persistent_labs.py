@@ -122,7 +122,8 @@ def collect_abandoned(driver: str) -> list[Collected]:
     """
     drivers_here = {driver, "process", *(_ON_ENGINE if driver in _ON_ENGINE else ())}
     abandoned = [run for run in run_registry.runs() if run.abandoned and run.driver in drivers_here]
-    return [result for run in abandoned for result in _collected_once(run)]
+    job_ended = other_jobs() if abandoned else {}  # this process cannot see a controller in another container
+    return [result for run in abandoned if job_ended.get(run.run_id, True) for result in _collected_once(run)]
 
 
 def start_watchdog(run_id: str) -> Watchdog:

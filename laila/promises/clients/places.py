@@ -5,6 +5,8 @@ An address is a directory, or begins with `laila://`. Requests may have a `crede
 
 from __future__ import annotations
 
+import itertools
+import os
 from collections.abc import Mapping
 from contextlib import ExitStack
 from pathlib import Path
@@ -19,7 +21,8 @@ if TYPE_CHECKING:
 
 OWN_NODE = "own-node"
 """In an address for the client of a node, this stands for that node's host and port."""
-PLACE_OPERATIONS = ("put_at", "get_at", "hold_at", "try_at", "let_go")
+PLACE_OPERATIONS = ("put_at", "get_at", "closed_at", "hold_at", "try_at", "let_go")
+_MAX_FILES = 20_000
 _TTL = 300.0
 """Seconds of a lease that must outlast an outage of all nodes."""
 
@@ -62,6 +65,16 @@ class PlaceOperations(ClientBase):
         with self._connect(request, timeout) as connection:
             found = [key for key in request["keys"] if connection.exists(key).data]
             return {"values": {key: connection.remember(key).data for key in found}}
+
+    def closed_at(self, request: Request, timeout: float) -> dict[str, Any]:
+        """Return a `path` below the directory `path` that a writer needs, and that this user cannot use, or ""."""
+        root = Path(string_field(request, "path"))
+        for path in itertools.islice(root.rglob("*"), _MAX_FILES):
+            # A store replaces its other files, and never changes them.
+            needed = os.R_OK | (os.W_OK if path.is_dir() or path.suffix == ".lock" else 0)
+            if path.name != "lost+found" and not os.access(path, needed) and os.access(path, os.F_OK):
+                return {"path": str(path)}
+        return {"path": ""}
 
     def hold_at(self, request: Request, timeout: float) -> dict[str, Any]:
         """Take the lock `key` until `let_go`, and return its `token`. Raises RequestRefused if another has it."""

@@ -7,12 +7,13 @@ Afterwards everything must be up as it was at first, and all that was acknowledg
 
 from __future__ import annotations
 
+import re
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 
-from laila.errors import LabError
+from laila.errors import CredentialRevoked, LabError, UntrustedSigner
 from laila.lab.drivers.life import Life
 from laila.lab.run.plan import Plan
 from laila.lab.run.steps import CheckFailed
@@ -31,6 +32,9 @@ from laila.promises.stand_ins import (
 from laila.promises.steps import deployment, services
 from laila.system.display.formatting import quantity
 
+_NEEDS_REAL_SECRET = re.compile("|".join(error.__name__ for error in (UntrustedSigner, CredentialRevoked)))
+"""What a service prints that reads an artifact at its start, or whose credential the real registry has revoked."""
+
 
 def outlasts_new_containers(session: LailaSession) -> str:
     """Replace all containers. In between, start on the files of the real volumes, if there are any."""
@@ -40,15 +44,28 @@ def outlasts_new_containers(session: LailaSession) -> str:
     nodes = session.context.names
     real = ", ".join(life.real_volumes())
     with _witnessed(session, event, nodes):
-        if real:
-            session.set_status(f"starting on {real}")
-            _live_through(
-                session, f"on what your volumes hold now ({real})", life.start_on_real_volumes, nodes
-            )
+        is_on_real = bool(real) and _starts_on_real_volumes(session, life, real)
         up_at = _live_through(session, f"after {event}", life.recreate, nodes)
     services.require_no_crash(session, up_at, f"after {event}")
     session.not_covered += life.not_covered()
-    return _kept(session) + (f"; it also starts on what {real} hold now" if real else "")
+    return _kept(session) + (f"; it also starts on what {real} hold now" if is_on_real else "")
+
+
+def _starts_on_real_volumes(session: LailaSession, life: Life, names: str) -> bool:
+    """Return whether that was shown. The real data was written under another secret than the copy has."""
+    session.set_status(f"starting on {names}")
+    when = f"on what your volumes hold now ({names})"
+    try:
+        _live_through(session, when, life.start_on_real_volumes, session.context.names)
+    except CheckFailed as error:
+        if not _NEEDS_REAL_SECRET.search(str(error)):
+            raise
+        session.not_covered.append(
+            f"the start of all services {when}, because one needs the real secret there"
+        )
+        return False
+    session.witness.use_real_directories(f" {when}")
+    return True
 
 
 def outlasts_restarts(session: LailaSession) -> str:

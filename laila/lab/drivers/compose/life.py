@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from functools import partial
+from functools import cached_property, partial
 from typing import Any
 
 from laila.errors import LabError
@@ -70,20 +70,31 @@ class ComposeLife(Life):
         return self._outcome(partial(self._down_and_up, {}))
 
     def real_volumes(self) -> Sequence[str]:
-        return list(self._real_volumes.names.values())
+        return [self._real_volumes.names[key] for key in self._overlays]
 
     def start_on_real_volumes(self) -> str:
+        return self._outcome(partial(self._down_and_up, self._overlays))
+
+    @cached_property
+    def _overlays(self) -> dict[str, str]:
+        names = self._real_volumes.names
+        if not names:
+            if self._real_volumes.candidates:
+                self._not_covered.append(
+                    "a start on existing data, because the project has none on this engine"
+                )
+            return {}
         if self._driver.topology.state_mib:
             self._not_covered.append(
                 "a start on your volumes, because these faults need disks of the lab's own"
             )
-            return ""
+            return {}
         overlays = self._real_volumes.overlays()
-        if missing := [name for key, name in self._real_volumes.names.items() if key not in overlays]:
+        if missing := [name for key, name in names.items() if key not in overlays]:
             self._not_covered.append(
                 f"a start on the volume {', '.join(missing)}, because the engine cannot mount an overlay of it"
             )
-        return self._outcome(partial(self._down_and_up, overlays)) if overlays else ""
+        return overlays
 
     def reboot(self) -> str:
         problem = self._outcome(self._reboot)
@@ -92,8 +103,6 @@ class ComposeLife(Life):
         return problem
 
     def not_covered(self) -> Sequence[str]:
-        if not self._real_volumes.names and self._real_volumes.candidates:
-            return ["a start on existing data, because this engine has none in the project's volumes"]
         return self._not_covered
 
     @property
