@@ -42,6 +42,7 @@ from laila.promises.nodes import (
     peer_names,
     surroundings,
 )
+from laila.promises.places import Places
 from laila.promises.services import given_addresses, runs_node
 from laila.promises.summary import summarize
 from laila.promises.thresholds import LailaThresholds
@@ -329,9 +330,13 @@ class LailaSession(SystemSession):
         return durable_pool(self.topology)
 
     @cached_property
+    def places(self) -> Places:
+        return Places(self.driver)
+
+    @cached_property
     def witness(self) -> Witness:
         """What the places of a deployment have acknowledged."""
-        return Witness(self)
+        return Witness(self, self.places)
 
     def application(self, entrance: Entrance) -> ProgramClient:
         """Return the client that runs where an application does, and start it if necessary. Raises LabError."""

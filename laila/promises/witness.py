@@ -3,21 +3,34 @@
 from __future__ import annotations
 
 import itertools
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any
+from typing import Any, NoReturn, Protocol
 
 from laila.lab.drivers.client_connection import OperationResult
+from laila.lab.drivers.deployment import Entrance
 from laila.lab.run.client import ProgramClient
-from laila.promises.places import LOCKS, STORE, Place, Places, User
+from laila.lab.run.steps import CheckFailed
+from laila.promises.places import LOCKS, STORE, Place, User
 from laila.promises.stand_ins import LOCKING
 from laila.system.runtime.concurrency import in_parallel
 
-if TYPE_CHECKING:
-    from laila.promises.session import LailaSession
-
 _BUSY = "RequestRefused"
+
+
+class Clients(Protocol):
+    """The programs through which a witness works. `LailaSession` has them."""
+
+    @property
+    def clients(self) -> Mapping[str, ProgramClient]: ...
+
+    @property
+    def key_prefix(self) -> str: ...
+
+    def application(self, entrance: Entrance) -> ProgramClient: ...
+
+    def op(self, client: ProgramClient, op: str, **fields: Any) -> OperationResult: ...
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,12 +57,11 @@ class _Record:
 
 
 class Witness:
-    """Its methods fail the running step. `when` ends their messages, as in ` after a reboot`."""
+    """Its methods raise CheckFailed. `when` ends their messages, as in ` after a reboot`."""
 
-    def __init__(self, session: LailaSession) -> None:
+    def __init__(self, session: Clients, places: Iterable[Place]) -> None:
         self._session = session
-        self.places = Places(session.driver)
-        self._records = [_Record(place) for place in self.places]
+        self._records = [_Record(place) for place in places]
         self._numbers = itertools.count()
 
     def use(self, when: str = "") -> None:
@@ -64,9 +76,7 @@ class Witness:
             for user in (user for user in fresh.writers if user.variable):
                 outcome = self._op(user, "closed_at", path=user.own_directory)
                 if path := outcome.result["path"] if outcome.ok else f"its directory: {outcome}":
-                    self._session.fail(
-                        f"{when.strip()}, the user of {user.title} may not use {path}", promise=LOCKING
-                    )
+                    _fail(f"{when.strip()}, the user of {user.title} may not use {path}", promise=LOCKING)
             self._use(fresh, when)
 
         directories = [record for record in self._records if record.place.is_directory]
@@ -132,12 +142,10 @@ class Witness:
             elif _is_read_only(outcome) and user.variable != LOCKS and not isinstance(user.origin, str):
                 record.readers.append(user)
             else:
-                self._session.fail(
-                    f"{user.title} cannot write to {place.title}{when}: {outcome}", promise=place.promise
-                )
+                _fail(f"{user.title} cannot write to {place.title}{when}: {outcome}", promise=place.promise)
         for user in place.users:
             if unseen := self._missing(record, user, authors, when):
-                self._session.fail(
+                _fail(
                     f"{user.title} does not see what {authors[unseen[0]]} has written to {place.title}{when}; "
                     f"{'mount the same volume in both' if place.is_directory else 'name a pool that the nodes share'}",
                     promise=place.promise,
@@ -149,7 +157,7 @@ class Witness:
         place = record.place
         for user in place.users if record.values else ():
             if self._missing(record, user, record.values, when):
-                self._session.fail(
+                _fail(
                     f"an acknowledged write is gone{when}: {user.title} does not find it in {place.title}; the storage "
                     f"is not persistent, or {suspects} removes data from it",
                     promise=place.promise,
@@ -161,9 +169,7 @@ class Witness:
             return []  # the application may have another credential for this address
         if not outcome.ok:
             place = record.place
-            self._session.fail(
-                f"{user.title} cannot read {place.title}{when}: {outcome}", promise=place.promise
-            )
+            _fail(f"{user.title} cannot read {place.title}{when}: {outcome}", promise=place.promise)
         return [key for key, value in values.items() if outcome.result["values"].get(key) != value]
 
     # -- locks
@@ -173,13 +179,13 @@ class Witness:
         outcome = self._try(place, rival, hold.key, when)
         self._session.op(hold.program, "let_go", key=hold.key)
         if outcome.ok:
-            self._session.fail(
+            _fail(
                 f"{rival.title} got a lock that {holder.title} held in {place.title}{when}; mount the same "
                 "volume in both",
                 promise=LOCKING,
             )
         if not self._try(place, rival, hold.key, when).ok:
-            self._session.fail(
+            _fail(
                 f"{rival.title} cannot take a lock that {holder.title} has released in {place.title}{when}",
                 promise=LOCKING,
             )
@@ -188,17 +194,13 @@ class Witness:
         key = self._new_key()
         outcome = self._op(user, "hold_at", key=key)
         if not outcome.ok:
-            self._session.fail(
-                f"{user.title} cannot take a lock in {place.title}{when}: {outcome}", promise=LOCKING
-            )
+            _fail(f"{user.title} cannot take a lock in {place.title}{when}: {outcome}", promise=LOCKING)
         return _Hold(user, self._program(user), key, outcome.result["token"])
 
     def _try(self, place: Place, user: User, key: str, when: str) -> OperationResult:
         outcome = self._op(user, "try_at", key=key)
         if not outcome.ok and outcome.error != _BUSY:
-            self._session.fail(
-                f"{user.title} cannot try a lock in {place.title}{when}: {outcome}", promise=LOCKING
-            )
+            _fail(f"{user.title} cannot try a lock in {place.title}{when}: {outcome}", promise=LOCKING)
         return outcome
 
     def _hold(self, record: _Record, stopped: Collection[str]) -> None:
@@ -216,17 +218,21 @@ class Witness:
         end = self._session.op(hold.program, "let_go", key=hold.key)
         # The holder of a lease that is told of its loss stops. One that has a file cannot be told in time.
         if outcome.ok and end.ok and (place.is_directory or not end.result["loss"]):
-            self._session.fail(
+            _fail(
                 f"{rival.title} got a lock that {hold.user.title} still held in {place.title}{when}: {suspects} "
                 "removes locks; lock files are never stale, so leave them",
                 promise=LOCKING,
             )
         if outcome.ok and place.lasts and outcome.result["token"] <= hold.token:
-            self._session.fail(
+            _fail(
                 f"the token of a lock in {place.title} did not rise{when}: {suspects} removes locks; lock files are "
                 "never stale, so leave them",
                 promise=LOCKING,
             )
+
+
+def _fail(message: str, *, promise: str) -> NoReturn:
+    raise CheckFailed(message, promise=promise)
 
 
 def _is_read_only(outcome: OperationResult) -> bool:

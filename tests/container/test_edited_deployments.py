@@ -10,80 +10,34 @@ import secrets
 import shlex
 import subprocess
 import sys
-from collections.abc import Callable
 from pathlib import Path
-from typing import Any
 from urllib.parse import urlsplit
 
 import psycopg
 import pytest
 
 import laila
-from laila.lab.drivers.compose import file as compose_file
 from laila.lab.drivers.compose.file import Table
 from laila.promises import topologies
 from laila.promises.images import NODE
 from laila.trust.authorities import credential
 from laila.trust.keyring import Role
 from tests.compatibility import next_release
+from tests.support.edited_deployments import (
+    COMPOSE,
+    SECRET,
+    STATE,
+    Edit,
+    add_credential,
+    add_shop,
+    check,
+    mount_at,
+    shipped,
+    write_secret,
+)
 from tests.support.effort import amount
-from tests.support.labs import lab
 
 pytestmark = [pytest.mark.container, pytest.mark.usefixtures("engine")]
-
-COMPOSE = Path(__file__).parents[2] / "compose"
-STATE = "/var/lib/laila"
-SECRET = laila.new_secret()
-Edit = Callable[[Table, Path], None]
-
-
-@functools.cache
-def shipped(name: str) -> Table:
-    return compose_file.read([str(COMPOSE / f"{name}.yaml")], environment={"LAILA_IMAGE": NODE.name})
-
-
-def check(name: str, edit: Edit, directory: Path, *options: str, **keys: list[str]) -> tuple[int, str]:
-    table = copy.deepcopy(shipped(name))
-    table["secrets"]["laila_secret"] = write_secret(directory / "secret.txt", SECRET)
-    edit(table, directory)
-    file = directory / "mine.yaml"
-    file.write_text(json.dumps(table))
-    if keys:
-        file = directory / "lab.toml"
-        lines = [f"{key} = {json.dumps(value)}" for key, value in keys.items()]
-        file.write_text("\n".join(['compose = "mine.yaml"', *lines]))
-    done = lab("check", str(file), "--out", str(directory / "runs"), *options)
-    return done.returncode, done.stdout + done.stderr
-
-
-def write_secret(file: Path, content: str) -> Table:
-    file.write_text(content)
-    file.chmod(0o644)
-    return {"file": str(file)}
-
-
-def add_credential(table: Table, directory: Path) -> None:
-    content = credential(SECRET, Role.WRITE)
-    table["secrets"]["laila_write_credential"] = write_secret(directory / "write-credential.txt", content)
-
-
-def add_shop(table: Table, directory: Path, **settings: Any) -> None:
-    """Add an application that is healthy, although it never connects."""
-    add_credential(table, directory)
-    table["services"]["shop"] = {
-        "image": NODE.name,
-        "entrypoint": ["sleep", "600"],
-        "init": True,
-        "networks": ["peers"],
-        "secrets": [{"source": "laila_write_credential", "target": "laila_secret"}],
-        "environment": {"LAILA_NODE": "node1:7400"},
-        "healthcheck": {"test": ["CMD", "true"], "interval": "1s"},
-        **settings,
-    }
-
-
-def mount_at(target: str, service: Table) -> Table:
-    return next(mount for mount in service["volumes"] if mount["target"] == target)
 
 
 def replace_in_settings(service: Table, old: str, new: str) -> None:
@@ -159,28 +113,6 @@ def weak_secret(table: Table, directory: Path) -> None:
     (directory / "secret.txt").write_text("changeme")
 
 
-def removes_locks(table: Table, directory: Path) -> None:
-    script = "import pathlib; [path.unlink(True) for path in pathlib.Path('/mnt/shared').rglob('*.lock')]"
-    for service in table["services"].values():
-        service["entrypoint"] = ["sh", "-c", f"python3 -c {shlex.quote(script)}; exec laila node"]
-
-
-def wipes_replicas(table: Table, directory: Path) -> None:
-    nodes = list(table["services"])
-    for name in nodes:
-        table["services"][name]["depends_on"] = {"tidy": {"condition": "service_completed_successfully"}}
-    table["services"]["tidy"] = {
-        "image": NODE.name,
-        "entrypoint": ["sh", "-c", "rm -rf /volumes/*/replica"],
-        "user": "0",
-        "volumes": [
-            {"type": "volume", "source": name, "target": f"/volumes/{name}", "volume": {"nocopy": True}}
-            for name in nodes
-        ],
-        "restart": "no",
-    }
-
-
 def private_cluster(table: Table, directory: Path) -> None:
     for service in table["services"].values():
         service["environment"] |= {"LAILA_POOLS": "cluster=memory", "LAILA_REPLICAS": ""}
@@ -204,29 +136,6 @@ def slow_application(table: Table, directory: Path) -> None:
 
 def crashing_application(table: Table, directory: Path) -> None:
     add_shop(table, directory, entrypoint=["sh", "-c", "echo Error: no database; exit 3"])
-
-
-def crashes_after_its_start(table: Table, directory: Path) -> None:
-    """Its first run fails once the lab has written an entry, which it does only when all services are up."""
-    program = """
-import laila, pathlib, sys, time
-if not pathlib.Path("/tmp/crashed").exists():
-    next(laila.connect().watch(prefix=""))
-    pathlib.Path("/tmp/crashed").touch()
-    sys.exit("Error: REPORT_ADDRESS is not set")
-time.sleep(600)
-"""
-    environment = {"LAILA_STORE": "laila://node1:7400/cluster", "LAILA_STATE_DIR": "/dev/shm/state"}  # noqa: S108
-    add_shop(
-        table, directory, entrypoint=["python3", "-c", program], environment=environment, restart="always"
-    )
-
-
-def replica_of_one_container(table: Table, directory: Path) -> None:
-    """Without `hostname`, that is the id of the container."""
-    for service in table["services"].values():
-        service.pop("hostname", None)
-        service["entrypoint"] = ["sh", "-c", f"LAILA_REPLICAS=store={STATE}/$$HOSTNAME exec laila node"]
 
 
 def failing_optional_one_shot(table: Table, directory: Path) -> None:
@@ -268,14 +177,6 @@ MISTAKES = {
         "FAILED: the whole deployment starts: shop became unhealthy before it was up",
     ),
     crashing_application: ("replicated", "FAILED: .* shop exited with code 3 .* Error: no database"),
-    crashes_after_its_start: (
-        "replicated",
-        "FAILED: your services kept running: .* shop exited with code 1; .* REPORT_ADDRESS is not set",
-    ),
-    replica_of_one_container: (
-        "replicated",
-        "replica consistency FAILED an acknowledged write is gone after .* started in a new container",
-    ),
     failing_optional_one_shot: ("replicated", "FAILED: .* migrate exited with code 4"),
     missing_network: (
         "replicated",
@@ -287,10 +188,6 @@ MISTAKES = {
         "FAILED: .* shop can read the cluster's secret: it mounts it at /app/secret.txt",
     ),
     secret_in_an_image: ("replicated", "FAILED: .* it has it in its image"),
-    wipes_replicas: (
-        "replicated",
-        "replica consistency FAILED an acknowledged write is gone .* the service tidy",
-    ),
     private_cluster: (
         "replicated",
         "replica consistency FAILED node2 does not serve .* each node has its own",
@@ -298,7 +195,6 @@ MISTAKES = {
     other_user: ("shared-volume", "file locking +FAILED +node3 cannot take a lock that node1 has used"),
     without_locks: ("shared-volume", "file locking +FAILED +the nfs volume .* is UNSAFE: .* nolock"),
     weak_secret: ("replicated", "symmetric peering +FAILED +no node accepts the secret"),
-    removes_locks: ("shared-volume", "file locking +FAILED +node2 got a lock that node1 still held"),
     anonymous: ("replicated", "replica consistency +FAILED +the replica of node2 is on an anonymous volume"),
     same_address: ("replicated", "symmetric peering +FAILED +node2 and node3 both advertise node2:7400"),
     on_loopback: ("replicated", "symmetric peering +FAILED +node3 listens only on loopback"),

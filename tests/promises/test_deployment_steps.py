@@ -68,21 +68,13 @@ def test_a_deployment_keeps_its_members_and_its_disks() -> None:
     _, plan = plan_check(replace(topology, source=ComposeSpec(attach="shop")))
     assert [step.key for step in plan.steps] == ["store", "lists", "memory", "crash", "durable"]
     _, plan = plan_check(topology)
-    assert [step.key for step in plan.steps] == [
-        "store",
-        "starts",
-        "lists",
-        "memory",
-        "crash",
-        "durable",
-        "write-kept",
-    ]
+    assert [step.key for step in plan.steps] == ["store", "starts", "places", "lists", "memory"]
 
 
 def test_only_what_access_rules_deny_is_left_out() -> None:
     pools = {"durable": PoolInventory("sqlite"), "scratch": PoolInventory("memory")}
     _, plan = plan_check(surveyed(pools=pools, denied=("durable",)))
-    assert [step.key for step in plan.steps] == ["usable", "starts", "lists", "memory"]
+    assert [step.key for step in plan.steps] == ["usable", "starts", "places", "lists", "memory"]
     assert plan.promises[0].statement.endswith("not checked: durable, because of access rules")
 
 
@@ -130,15 +122,23 @@ def test_a_misspelled_promise_is_refused_before_the_nodes_start() -> None:
         plan_check(topology)
 
 
-def test_a_hook_on_the_volume_is_tested_by_every_check_that_may_stop_nodes() -> None:
-    topology = surveyed(everywhere(Storage(hooks=("the hook",), schedules=("the job",))), volumes=("/data",))
-    _, plan = plan_check(topology, Plan(faults="pause"))
-    assert plan.steps[-1].key == "lock-kept"
-    assert "not checked: the job" in plan.promises[1].statement
-    for source, faults in ((topology.source, "none"), (ComposeSpec(attach="shop"), "pause")):
-        _, plan = plan_check(replace(topology, source=source), Plan(faults=faults))
-        assert "lock-kept" not in [step.key for step in plan.steps]
-        assert "the hook can write to the volume" in plan.promises[1].not_checked
+def test_a_job_that_the_copy_does_not_run_is_named() -> None:
+    topology = surveyed(everywhere(Storage(schedules=("the job",))), volumes=("/data",))
+    assert "not checked: the job" in plan_check(topology)[1].promises[1].statement
+
+
+@pytest.mark.parametrize(
+    ("source", "trial", "events"),
+    [
+        (ComposeSpec(("mine.yaml",)), None, ["recreate", "restart", "reboot"]),
+        (ComposeSpec(("mine.yaml",)), Plan(faults="pause"), ["recreate", "restart", "reboot"]),
+        (ComposeSpec(("mine.yaml",)), Plan(faults="none"), []),
+        (ComposeSpec(attach="shop"), None, []),
+    ],
+)
+def test_every_check_that_may_stop_nodes_lives_through_all_events(source, trial, events):
+    _, plan = plan_check(replace(surveyed(volumes=("/data",)), source=source), trial)
+    assert [step.key for step in plan.final_steps if step.disruptive] == events
 
 
 def test_a_real_store_gets_entries_but_no_artifacts(tmp_path: Path) -> None:
@@ -162,7 +162,7 @@ def test_a_server_gets_workloads_unless_it_is_spared() -> None:
     _, plan = plan_check(surveyed(Surroundings(spared_pools=("cluster",)), pools=IN_SERVER))
     assert (plan.workloads, [step.key for step in plan.steps]) == (
         ("peering",),
-        ["servers", "starts", "lists"],
+        ["servers", "starts", "places", "lists"],
     )
 
 
@@ -286,7 +286,7 @@ def test_volumes_correspond_by_their_paths_or_else_by_their_order() -> None:
 
 def test_a_verdict_claims_only_what_was_tested() -> None:
     _, plan = plan_check(surveyed(volumes=("/a", "/b"), replicas=REPLICA), Plan(("lock", "register")))
-    assert [step.key for step in plan.steps] == ["mounts", "store", "starts"]
+    assert [step.key for step in plan.steps] == ["mounts", "store", "starts", "places"]
     assert plan.promises[1].statement.endswith("; no workload ran on /b")
     assert plan.promises[2].statement == "reads return the newest write"
 

@@ -252,3 +252,22 @@ def test_what_cannot_be_done_is_said_in_one_line_with_exit_2(words: list[str], m
     assert message in done.stderr
     assert len(done.stderr.splitlines()) == 1
     assert run_registry.runs() == []
+
+
+@collects
+def test_the_next_run_removes_what_a_killed_one_left(tmp_path: Path) -> None:
+    topology = tmp_path / "tiny.toml"
+    topology.write_text(tiny_toml())
+    with started(
+        "check", str(topology), "--faults", "none", "--time", "600", "--out", str(tmp_path)
+    ) as killed:
+        assert any("start nodes" in line for line in killed.stdout)
+        killed.kill()
+    (dead_run,) = run_registry.runs()
+    assert processes_of(dead_run.run_id)
+    done = typed("up", str(topology), "--driver", "process")
+    try:
+        assert f"removed the run {dead_run.run_id}, which was killed" in done.stdout + done.stderr
+        assert processes_of(dead_run.run_id) == []
+    finally:
+        assert lab("down").returncode == 0

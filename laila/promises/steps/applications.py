@@ -89,7 +89,7 @@ def places_are_shared(session: LailaSession) -> str:
     for node, program in session.clients.items():
         if not set(PLACE_OPERATIONS) <= set(program.client.must("hello")["ops"]):
             raise LabError(f"the laila on {node} is too old for this step")
-    places = session.witness.places
+    places = session.places
     if places.problems:
         session.fail(places.problems[0], places.problems[1:], promise=LOCKING)
     session.witness.use()

@@ -100,7 +100,7 @@ def outlasts_a_reboot(session: LailaSession) -> str:
 
 
 def _kept(session: LailaSession) -> str:
-    return f"all is up again, with the values and locks of {quantity(len(list(session.witness.places)), 'place')}"
+    return f"all is up again, with the values and locks of {quantity(len(list(session.places)), 'place')}"
 
 
 def _live_through(session: LailaSession, when: str, event: Callable[[], str], nodes: Sequence[str]) -> float:

@@ -87,7 +87,8 @@ class ComposeProject:
 
     def create(self) -> None:
         """Create all networks, volumes and containers."""
-        table = self._table = self._adapted_table()
+        table = self._adapted_table()
+        self._table = table
         compose_file.write(self.file, table)
         try:
             if not self._topology.preparation.is_built:

@@ -139,7 +139,8 @@ class PodDeployment(Deployment):
         for pod in self._neighbours.pods():
             name = pod.metadata.name
             if title == (workload_of(pod) or f"pod/{name}"):
-                spec = self._copies[name] = self._plain_spec(pod)
+                spec = self._plain_spec(pod)
+                self._copies[name] = spec
                 for own in (one for one in spec["containers"] if one["name"] == container):
                     yield Copy(name, twins.volumes_of(spec, own), self._why_private(spec))
 

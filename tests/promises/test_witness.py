@@ -1,0 +1,95 @@
+"""The witness on real directories, with the lab's own client program in this process."""
+
+import shutil
+from types import SimpleNamespace
+
+import pytest
+
+import laila
+from laila.lab.drivers.client_connection import OperationResult
+from laila.lab.run.steps import CheckFailed
+from laila.promises.clients.base import describe
+from laila.promises.clients.node import ApplicationClient
+from laila.promises.places import LOCKS, STORE, Place, User
+from laila.promises.stand_ins import LOCKING
+from laila.promises.witness import Witness
+
+
+@pytest.fixture
+def session():
+    def op(program, op, **fields):
+        try:
+            return OperationResult(0, 0, program.execute({"op": op, **fields}))
+        except Exception as error:
+            return OperationResult(0, 0, error=describe(error)["code"], message=str(error))
+
+    with ApplicationClient({}) as one, ApplicationClient({}) as other:
+        yield SimpleNamespace(clients={"a": one, "b": other}, key_prefix="test-", op=op)
+
+
+def witness_of(session, first, second, variable="", **settings):
+    users = [User("a", "a", str(first), variable=variable), User("b", "b", str(second), variable=variable)]
+    return Witness(session, [Place("the volume", users, **settings)])
+
+
+def live_through(witness, event):
+    witness.use()
+    with witness.across("a restart", [], lambda place: "the hook"):
+        event()
+
+
+def test_an_event_that_changes_nothing_passes(session, tmp_path):
+    live_through(witness_of(session, tmp_path, tmp_path), lambda: None)
+    assert sorted(file.read_text() for file in tmp_path.glob("test-life-*") if not file.suffix) == list(
+        "aabb"
+    )
+
+
+@pytest.mark.parametrize(
+    ("has_values", "finding"),
+    [(True, "a does not see what b has written"), (False, "b got a lock that a held in the volume")],
+)
+def test_two_directories_are_not_one_place(session, tmp_path, has_values, finding):
+    with pytest.raises(CheckFailed, match=finding) as raised:
+        witness_of(session, tmp_path / "a", tmp_path / "b", has_values=has_values).use()
+    assert raised.value.promise == LOCKING
+
+
+def test_a_removed_lock_file_is_found(session, tmp_path):
+    with pytest.raises(
+        CheckFailed, match="b got a lock that a still held in the volume after a restart: the hook"
+    ):
+        live_through(
+            witness_of(session, tmp_path, tmp_path),
+            lambda: [*map(type(tmp_path).unlink, tmp_path.glob("*.lock"))],
+        )
+
+
+def test_a_lost_value_is_found_only_where_values_must_last(session, tmp_path):
+    place = tmp_path / "place"
+    live_through(
+        witness_of(session, place, place, has_locks=False, lasts=False), lambda: shutil.rmtree(place)
+    )
+    with pytest.raises(
+        CheckFailed, match="an acknowledged write is gone after a restart: a does not find it"
+    ):
+        live_through(witness_of(session, place, place, has_locks=False), lambda: shutil.rmtree(place))
+
+
+def test_the_labs_files_leave_a_directory_fit_for_an_embedded_store(session, tmp_path):
+    own = tmp_path / ".laila-lab-1"
+    witness_of(session, own, own, STORE).use()
+    assert any(own.iterdir())
+    with laila.connect(tmp_path) as store:
+        assert store.update("count", lambda count: count + 1, default=0).data == 1
+
+
+def test_a_real_lock_file_that_a_user_cannot_open_is_found(session, tmp_path, monkeypatch):
+    (tmp_path / "report.lock").touch()
+    witness = witness_of(session, tmp_path, tmp_path, LOCKS, has_values=False)
+    witness.use_real_directories(" there")
+    monkeypatch.setattr(
+        "os.access", lambda path, mode: not mode or path.name != "report.lock"
+    )  # root may open all
+    with pytest.raises(CheckFailed, match=r"there, the user of a may not use .*/report\.lock"):
+        witness.use_real_directories(" there")
