@@ -282,7 +282,8 @@ class _Ready(WaitStrategy):
                 _raise_if_exited(node)
             if time.monotonic() > deadline:
                 raise TimeoutError(
-                    f"{_name(container)} was not ready within {self._startup_timeout:g} s: {why}"
+                    f"{_name(container)} was not ready within {self._startup_timeout:g} s: {why}; if it is only slow, "
+                    "use `with_startup_timeout`"
                 )
             time.sleep(_POLL_INTERVAL)
 

@@ -74,7 +74,10 @@ class SystemSession:
         """
         spec = self.driver.topology.node(node)
         if spec.command and spec.ports:
-            what = f"{node} to listen on its port {next(iter(spec.ports))!r}"
+            what = (
+                f"{node} to listen on its port {next(iter(spec.ports))!r}; if it is only slow, raise `ready_within` in "
+                "`System.thresholds`"
+            )
             wait_until(lambda: self._listens(node, spec.port), self.thresholds.ready_within, what=what)
         self.driver.wait_ready(node, self.thresholds.ready_within)
 

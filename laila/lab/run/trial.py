@@ -43,9 +43,7 @@ from laila.system.runtime.threads import PollingLock, in_threads
 
 PROGRESS_TIMEOUT = 60.0
 """Seconds to wait for clients to make progress: enough to give up on one that does not start, and start another."""
-_IF_SLOW = (
-    "; if they are only slow, give the workload more clients, or raise `heal_within` in `System.thresholds`"
-)
+_IF_SLOW = "; if the system is only slow, raise `heal_within` in `System.thresholds`"
 _MIN_OPERATIONS_IN_FAULT = 3
 """The operations that must start during a fault. Few, since a client that waits for a paused node starts no other."""
 POLL_INTERVAL = 0.02
@@ -337,7 +335,7 @@ class Trial:
             self._raise_if_refused(failed, within)
             raise LabError(
                 f"{len(failed)} clients could not make their final reads within {within:g} s: "
-                f"{', '.join(sorted(client.client_id.name for client in failed)[:4])}{self._last_failure()}"
+                f"{', '.join(sorted(client.client_id.name for client in failed)[:4])}{self._last_failure() or _IF_SLOW}"
             )
         if not best_effort and not self.active_faults:
             self.exits.settle(self.progress_timeout)
@@ -481,7 +479,7 @@ class Trial:
                     raise LabError(
                         f"{phase}: only {count} operations of the workload {workload.name} in "
                         f"{self.progress_timeout:g} s, and {needed} are needed for a verdict"
-                        f"{self._last_failure() or _IF_SLOW}"
+                        f"{self._last_failure() or f'{_IF_SLOW}, or give the workload more clients'}"
                     )
                 time.sleep(POLL_INTERVAL)
 
@@ -507,7 +505,7 @@ class Trial:
                     self._raise_if_refused([client], timeout)
                     raise NotServed(
                         f"{phase}: {client.client_id.name} completed no operation in {timeout:g} s "
-                        f"with no fault active{self._last_failure()}"
+                        f"with no fault active{self._last_failure() or _IF_SLOW}"
                     )
                 time.sleep(POLL_INTERVAL)
         self._defects.check()

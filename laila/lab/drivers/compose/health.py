@@ -58,7 +58,12 @@ def condition_met(
         return False
     summary = " and ".join(filter(None, (status, health.get("Status"))))
     goal = "finish" if condition == COMPLETED else "be ready"
-    raise LabError(f"waited {waited:.0f} s for {name} to {goal}: it is {summary}{evidence(container)}")
+    advice = (
+        "; if it is only slow, give its health check a longer `start_period`" if condition == HEALTHY else ""
+    )
+    raise LabError(
+        f"waited {waited:.0f} s for {name} to {goal}: it is {summary}{evidence(container)}{advice}"
+    )
 
 
 def evidence(container: Any) -> str:

@@ -39,6 +39,8 @@ does in the engine, where the longest is a minute.
 STABLE_AFTER = 10.0
 """Seconds after which a restarted node counts as stable, and its backoff is reset."""
 _MAX_CRASHES = 5
+_UNCHECKED_START = 20.0
+"""Seconds for which an idle service without a health check may still be starting."""
 _LONE_CRASHES = 2
 """The exits of a service after which it is given up, if nothing that it may need was starting. The first one's run may
 have begun earlier.
@@ -80,8 +82,9 @@ class OwnedServices(ContainerSource):
         self._turned_unhealthy: set[str] = set()
         """The services whose health checks have given up since the start, even if they have passed later."""
         self._health_events = ExitStack()
+        self._last_start = time.monotonic()
         self._restarts_at_rest: dict[str, int] = {}
-        """How often the engine had restarted a service when everything else had started."""
+        """How often a service had been restarted when everything else had started."""
 
     # -- the project
 
@@ -216,12 +219,21 @@ class OwnedServices(ContainerSource):
         return _has_succeeded(self._project.container(service))
 
     def is_at_rest(self, but: Collection[str]) -> bool:
-        """Whether the services other than these have nothing left to do for their start. This takes a second."""
-        others = [service for service in self.active if service not in (*but, *self._unstarted)]
-        containers = [
-            one for one in map(self._project.container, others) if not one.attrs.get("RestartCount")
+        """Whether all services that these may need have nothing left to do for their start. This takes a second."""
+        services = self._project.services
+        ignored = [
+            name for name in services if compose_file.with_dependencies(services, name).intersection(but)
         ]
-        return not any(map(health.is_starting, containers)) and not self._project.is_busy(but)
+        others = [service for service in self.active if service not in (*ignored, *self._unstarted)]
+        for container in map(self._project.container, others):
+            if container.status == "running" and not container.attrs.get("RestartCount"):
+                is_new = (
+                    not health.is_checked(container)
+                    and time.monotonic() < self._last_start + _UNCHECKED_START
+                )
+                if is_new or health.is_starting(container):
+                    return False
+        return not self._project.is_busy(ignored)
 
     def _require_unnoticed_exit(self, service: str, container: Any) -> None:
         """Raise LabError if compose would have seen that a service has exited, and failed."""
@@ -271,6 +283,7 @@ class OwnedServices(ContainerSource):
 
     def start_at_boot(self, service: str) -> None:
         """Start a stopped service as the engine does, without its dependencies and hooks. Raises LabError."""
+        self._last_start = time.monotonic()
         start = self._project.container(service).start
         if name := self._node_names.get(service):
             self._driver.launch(name, start)
@@ -420,6 +433,7 @@ class OwnedServices(ContainerSource):
                 else:
                     start()
                 self._unstarted.remove(service)
+                self._last_start = time.monotonic()
 
     # -- waiting for services
 
@@ -490,12 +504,17 @@ class OwnedServices(ContainerSource):
     def _keeps_crashing(self, name: str) -> bool:
         """Whether a node has never started, although the services that it may wait for have nothing left to do."""
         count, _ = self._restarts.get(name, (0, 0.0))
-        preparation = self._topology.preparation
-        is_first = (preparation.for_command or preparation.judges_start) and name not in self._were_ready
-        if not is_first or count < _MAX_CRASHES:
+        if name in self._were_ready or count < _MAX_CRASHES - 1:
             return False
         crashing = [service_of(self._topology, node) for node in self._restarts.copy()]
-        return not self._project.is_busy(but=crashing)
+        if self._topology.preparation.for_command:
+            return count >= _MAX_CRASHES and not self._project.is_busy(but=crashing)
+        service = service_of(self._topology, name)
+        if service in self._restarts_at_rest:
+            return count > self._restarts_at_rest[service]
+        if self._topology.preparation.judges_start and self.is_at_rest(but=crashing):
+            self._restarts_at_rest[service] = count
+        return False
 
     def _ensure_running(self, name: str) -> bool:
         """Restart a node by its policy if it has exited. Returns whether it is running now."""
