@@ -129,6 +129,7 @@ def from_table(table: Table, services: Table, source: str) -> Topology:
         fields["nodes"] = _nodes_of(services)
     elif services and isinstance(fields["nodes"], list):
         fields["nodes"] = _with_applications_marked(fields["nodes"], services)
+    wants_stranger = "stranger" in fields
     stranger = fields.pop("stranger", {})
     if not isinstance(stranger, dict):
         raise BadConfig(f"{source}: [stranger] must be a table, not {stranger!r}")
@@ -157,9 +158,8 @@ def from_table(table: Table, services: Table, source: str) -> Topology:
                 f"{source}: the lab adds no node to a chart, manifests or a running project; remove [stranger]"
             )
         return deployment(topology_file.from_services(fields, {}, source, node_workloads))
-    if stranger or not (
-        services or STRANGER in settings
-    ):  # no deployment can make its nodes admit a stranger
+    # No deployment can make its nodes admit a stranger.
+    if wants_stranger or not (services or STRANGER in settings):
         fields["extra_nodes"] = [_lab_keys({"name": STRANGER, **stranger}, {})]
     topology = topology_file.from_dict(fields, source=source)
     if services:

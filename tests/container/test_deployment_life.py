@@ -262,8 +262,14 @@ def rename(table, name):
 
 
 def files_of(compose):
-    listing = f"find {STATE} -printf '%p %U %m %s %T@\\n'"
-    return sorted(compose("run", "--rm", "--no-deps", "--entrypoint=sh", "node1", "-c", listing).splitlines())
+    listing = """
+import pathlib
+for file in pathlib.Path().rglob("*"):
+    print(file, *file.stat()[:7], file.stat().st_mtime_ns)
+"""
+    return sorted(
+        compose("run", "--rm", "--no-deps", "--entrypoint=python3", "node1", "-c", listing).splitlines()
+    )
 
 
 @pytest.mark.long
@@ -271,6 +277,7 @@ def test_nodes_that_cannot_read_their_real_volumes_fail_and_change_nothing(tmp_p
     with deployed(tmp_path) as (name, compose):
         compose("stop", "--timeout=1")
         before = files_of(compose)
+        assert any(line.startswith("identity.key") for line in before)
 
         def edit(table, directory):
             rename(table, name)

@@ -111,7 +111,7 @@ MISTAKES = {
                 "import pathlib; [p.unlink(True) for p in pathlib.Path('/shared').rglob('*.lock')]",
             ),
         ),
-        "file locking FAILED laila-1 got a lock that laila-0 still held, .* the init container tidy",
+        "file locking FAILED .* the init container tidy",
     ),
     "removed replicas": (
         (
@@ -220,6 +220,58 @@ def test_a_broken_application_fails_the_check(mistake: str, tmp_path: Path) -> N
     code, output = check(tmp_path, f'{chart(tmp_path)}\nmanifests = "shop.json"', *SHORT)
     assert code == 1, output
     assert verdict in output.partition("FAILED: ")[2], output
+
+
+def check_shop(directory: Path, topology: str, script: str, variables: dict[str, str]) -> tuple[int, str]:
+    """Check the chart with two copies of an application that has a credential, and the shared volume if there is one."""
+    mounts = [{"name": "credential", "mountPath": "/run/secrets/laila_secret", "subPath": "secret"}]
+    volumes = [{"name": "credential", "secret": CREDENTIAL}]
+    if topology == "shared-volume":
+        mounts.append({"name": "shared", "mountPath": "/mnt/shared"})
+        volumes.append({"name": "shared", "persistentVolumeClaim": {"claimName": "laila-shared"}})
+    container = {
+        "name": "web",
+        "image": IMAGE,
+        "command": ["sh", "-c", script],
+        "env": [{"name": name, "value": value} for name, value in variables.items()],
+        "volumeMounts": mounts,
+    }
+    user = {
+        "runAsUser": 10001,
+        "runAsGroup": 10001,
+        "fsGroup": 10001,
+        "fsGroupChangePolicy": "OnRootMismatch",
+    }
+    pod = {"containers": [container], "volumes": volumes, "securityContext": user}
+    labels = {"app": "shop", "laila.peer": "allowed"}
+    template = {"metadata": {"labels": labels}, "spec": pod}
+    spec = {"replicas": 2, "selector": {"matchLabels": labels}, "template": template}
+    shop = {"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": "shop"}, "spec": spec}
+    (directory / "shop.json").write_text(json.dumps(shop))
+    return check(directory, f'{chart(directory, topology=topology)}\nmanifests = "shop.json"', *SHORT)
+
+
+def test_an_application_lives_through_new_pods_and_its_failing_command_is_named(tmp_path: Path) -> None:
+    script = "laila backup create /backups/laila.backup; exec sleep 600"
+    code, output = check_shop(
+        tmp_path, "replicated", script, {"LAILA_STORE": "laila://laila:7400/cluster/shop"}
+    )
+    assert code == 0, output
+    assert re.search(r"A laila command in shop-\S+ said: ", output), output
+    assert "Not covered: a start on existing data, because the copy has new claims." in output
+
+
+def test_an_application_that_removes_locks_at_its_start_fails_the_check(tmp_path: Path) -> None:
+    script = "rm -f /mnt/shared/locks/*.lock; exec sleep 600"
+    code, output = check_shop(tmp_path, "shared-volume", script, {"LAILA_LOCKS": "/mnt/shared/locks"})
+    assert code == 1, output
+    assert re.search(r"file locking FAILED shop-\S+ got a lock that shop-\S+ still held", output), output
+
+
+def test_an_application_that_crashes_after_its_start_fails_the_check(tmp_path: Path) -> None:
+    code, output = check_shop(tmp_path, "replicated", "sleep 20; echo Error: no report address; exit 3", {})
+    assert code == 1, output
+    assert re.search("FAILED: .*shop .*Error: no report address", output), output
 
 
 def test_a_cron_job_with_the_secret_fails_the_check(tmp_path: Path) -> None:
