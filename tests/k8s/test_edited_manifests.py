@@ -223,7 +223,7 @@ def test_a_broken_application_fails_the_check(mistake: str, tmp_path: Path) -> N
 
 
 def check_shop(directory: Path, topology: str, script: str, variables: dict[str, str]) -> tuple[int, str]:
-    """Check the chart with two copies of an application that has a credential, and the shared volume if there is one."""
+    """Check the chart with two copies of an application that has a credential, and any shared volume."""
     mounts = [{"name": "credential", "mountPath": "/run/secrets/laila_secret", "subPath": "secret"}]
     volumes = [{"name": "credential", "secret": CREDENTIAL}]
     if topology == "shared-volume":

@@ -42,5 +42,9 @@ class Life(Capability):
         raise NotImplementedError
 
     @abc.abstractmethod
+    def problem(self) -> str:
+        """Wait until everything is up, and return why it is not. A program may exit soon after it counted as up."""
+
+    @abc.abstractmethod
     def not_covered(self) -> Sequence[str]:
         """Return what the events so far could not show, each as the end of a sentence."""

@@ -57,6 +57,8 @@ def _starts_on_real_volumes(session: LailaSession, life: Life, names: str) -> bo
     when = f"on what your volumes hold now ({names})"
     try:
         _live_through(session, when, life.start_on_real_volumes, session.context.names)
+        session.witness.use_real_directories(f" {when}")
+        _require_still_up(session, when)
     except CheckFailed as error:
         if not _NEEDS_REAL_SECRET.search(str(error)):
             raise
@@ -64,7 +66,6 @@ def _starts_on_real_volumes(session: LailaSession, life: Life, names: str) -> bo
             f"the start of all services {when}, because one needs the real secret there"
         )
         return False
-    session.witness.use_real_directories(f" {when}")
     return True
 
 
@@ -124,6 +125,12 @@ def _live_through(session: LailaSession, when: str, event: Callable[[], str], no
 def _witnessed(session: LailaSession, event: str, nodes: Sequence[str]) -> Iterator[None]:
     with _keeping_replicas(session, event), session.witness.across(event, nodes, partial(_suspects, session)):
         yield
+    _require_still_up(session, f"after {event}")
+
+
+def _require_still_up(session: LailaSession, when: str) -> None:
+    if problem := session.driver.require(Life).problem():
+        session.fail(f"{when}, {problem}")
 
 
 @contextmanager

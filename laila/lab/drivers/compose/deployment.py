@@ -102,7 +102,7 @@ class ComposeDeployment(Deployment):
         topology = self._driver.topology
         nodes = [service_of(topology, name) for name in topology.system_names]
         copies = [copy.name for application in but for copy in application.copies]
-        return isinstance(self._source, OwnedServices) and self._source.is_at_rest([*nodes, *copies])
+        return isinstance(self._source, OwnedServices) and self._source.watch.is_at_rest([*nodes, *copies])
 
     def close(self) -> None:
         if self._crash_watch is not None:

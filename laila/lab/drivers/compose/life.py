@@ -102,6 +102,13 @@ class ComposeLife(Life):
             return "; ".join([problem, *subnets.contested_addresses(self._project.original)][:2])
         return problem
 
+    def problem(self) -> str:
+        try:
+            self._services.wait_until_up(self._services.active, self._finished or ())
+        except LabError as error:
+            return str(error)
+        return ""
+
     def not_covered(self) -> Sequence[str]:
         return self._not_covered
 
@@ -114,12 +121,14 @@ class ComposeLife(Life):
         if self._finished is None:
             self._finished = set(filter(self._services.has_done_its_work, self._services.active))
         try:
-            with self._services.judging_start():
-                event()
-                self._services.wait_until_up(self._services.active, self._finished)
+            self._services.watch.follow_health()
+            event()
         except LabError as error:
             return str(error)
-        return ""
+        else:
+            return self.problem()
+        finally:
+            self._services.watch.ignore_health()
 
     def _down_and_up(self, volumes: Mapping[str, str]) -> None:
         self._twins.remove(with_volumes=True)
@@ -149,7 +158,7 @@ class ComposeLife(Life):
             limited = [name for name in wave if ":" in policies[name]]
             wait_until(partial(self._have_settled, limited), _LONGEST_HEAD_START, interval=0.2)
         in_parallel(self._services.start_at_boot, last)
-        self._services.stop_judging_health()  # no `up --wait` gives up here
+        self._services.watch.ignore_health()  # no `up --wait` gives up here
         self._services.wait_until_up(returning, finished)
         if left_down:
             self._not_covered.append(

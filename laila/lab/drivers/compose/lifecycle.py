@@ -10,8 +10,8 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Collection, Iterator, Mapping
-from contextlib import ExitStack, contextmanager, suppress
+from collections.abc import Collection
+from contextlib import suppress
 from datetime import datetime, timedelta
 from functools import partial
 from typing import Any
@@ -20,13 +20,14 @@ from laila.errors import LabError
 from laila.lab.drivers.base import DOWN, NodeState, require_state
 from laila.lab.drivers.compose import file as compose_file
 from laila.lab.drivers.compose import health
-from laila.lab.drivers.compose.file import COMPLETED, HEALTHY, PROJECT_LABEL, SERVICE_LABEL, STARTED
+from laila.lab.drivers.compose.file import COMPLETED, HEALTHY, SERVICE_LABEL, STARTED
 from laila.lab.drivers.compose.health import POLL_INTERVAL, READY_TIMEOUT
 from laila.lab.drivers.compose.nodes import compose_files
 from laila.lab.drivers.compose.project import ComposeProject
 from laila.lab.drivers.compose.services import service_of
 from laila.lab.drivers.compose.source import ContainerSource
-from laila.lab.drivers.docker import events, podman
+from laila.lab.drivers.compose.start_watch import MAX_CRASHES, StartWatch
+from laila.lab.drivers.docker import podman
 from laila.lab.drivers.docker.nodes import ContainerDriver
 from laila.system.runtime.concurrency import in_parallel
 
@@ -38,13 +39,6 @@ does in the engine, where the longest is a minute.
 """
 STABLE_AFTER = 10.0
 """Seconds after which a restarted node counts as stable, and its backoff is reset."""
-_MAX_CRASHES = 5
-_UNCHECKED_START = 20.0
-"""Seconds for which an idle service without a health check may still be starting."""
-_LONE_CRASHES = 2
-"""The exits of a service after which it is given up, if nothing that it may need was starting. The first one's run may
-have begun earlier.
-"""
 _ONLY_START = ("--detach", "--no-deps", "--no-recreate", "--no-build", "--pull", "never")
 _CRASH_WINDOW = 5.0
 """Seconds for which a service that the engine has restarted must run, before it counts as up."""
@@ -79,12 +73,7 @@ class OwnedServices(ContainerSource):
         """Why the first start has failed. That ends the waits for the other nodes."""
         self._were_ready: set[str] = set()
         self._restart_locks = {name: threading.Lock() for name in topology.names}
-        self._turned_unhealthy: set[str] = set()
-        """The services whose health checks have given up since the start, even if they have passed later."""
-        self._health_events = ExitStack()
-        self._last_start = time.monotonic()
-        self._restarts_at_rest: dict[str, int] = {}
-        """How often a service had been restarted when everything else had started."""
+        self.watch = StartWatch(project, driver.engine)
 
     # -- the project
 
@@ -92,7 +81,7 @@ class OwnedServices(ContainerSource):
         """Create the project, and start the services that are not nodes and have nothing to wait for."""
         self._project.create()
         if self._topology.preparation.judges_start:
-            self._follow_health()
+            self.watch.follow_health()
         extra = {service_of(self._topology, node.name) for node in self._topology.extra_nodes}
         services = compose_file.in_order(self._project.services)
         self.active = [service for service in services if service not in extra]
@@ -116,7 +105,7 @@ class OwnedServices(ContainerSource):
                 self._engine.request(f"give {name} its restart policy", update)
 
     def close(self) -> None:
-        self._health_events.close()
+        self.watch.ignore_health()
 
     def describe(self) -> dict[str, str]:
         images = sorted({str(container.attrs["Config"]["Image"]) for container in self._containers()})
@@ -144,29 +133,8 @@ class OwnedServices(ContainerSource):
         except LabError as error:
             return str(error)
         finally:
-            self.stop_judging_health()
+            self.watch.ignore_health()
         return ""
-
-    @contextmanager
-    def judging_start(self) -> Iterator[None]:
-        """Judge a further start: within the block, a service fails as soon as it is unhealthy."""
-        self._follow_health()
-        try:
-            yield
-        finally:
-            self.stop_judging_health()
-
-    def stop_judging_health(self) -> None:
-        self._health_events.close()
-        self._turned_unhealthy.clear()
-
-    def _follow_health(self) -> None:
-        filters = {"event": "health_status", "label": f"{PROJECT_LABEL}={self._project.name}"}
-        self._health_events.enter_context(events.following(self._engine, filters, self._note_health))
-
-    def _note_health(self, event: Mapping[str, Any]) -> None:
-        if event.get("Action") == "health_status: unhealthy":
-            self._turned_unhealthy.add(event["Actor"]["Attributes"][SERVICE_LABEL])
 
     def wait_until_up(self, services: Collection[str], may_finish: Collection[str] | None) -> list[str]:
         """Wait until these services are up or have done their work, and return those that run. Raises LabError.
@@ -218,23 +186,6 @@ class OwnedServices(ContainerSource):
     def has_done_its_work(self, service: str) -> bool:
         return _has_succeeded(self._project.container(service))
 
-    def is_at_rest(self, but: Collection[str]) -> bool:
-        """Whether all services that these may need have nothing left to do for their start. This takes a second."""
-        services = self._project.services
-        ignored = [
-            name for name in services if compose_file.with_dependencies(services, name).intersection(but)
-        ]
-        others = [service for service in self.active if service not in (*ignored, *self._unstarted)]
-        for container in map(self._project.container, others):
-            if container.status == "running" and not container.attrs.get("RestartCount"):
-                is_new = (
-                    not health.is_checked(container)
-                    and time.monotonic() < self._last_start + _UNCHECKED_START
-                )
-                if is_new or health.is_starting(container):
-                    return False
-        return not self._project.is_busy(ignored)
-
     def _require_unnoticed_exit(self, service: str, container: Any) -> None:
         """Raise LabError if compose would have seen that a service has exited, and failed."""
         state = container.attrs["State"]
@@ -265,7 +216,6 @@ class OwnedServices(ContainerSource):
             self._driver.refresh(name)
             self._were_ready.discard(name)
             self._restarts.pop(name, None)
-        self._restarts_at_rest.clear()
 
     def _cut_power(self, service: str) -> None:
         container = self._project.container(service)
@@ -283,7 +233,7 @@ class OwnedServices(ContainerSource):
 
     def start_at_boot(self, service: str) -> None:
         """Start a stopped service as the engine does, without its dependencies and hooks. Raises LabError."""
-        self._last_start = time.monotonic()
+        self.watch.note_start()
         start = self._project.container(service).start
         if name := self._node_names.get(service):
             self._driver.launch(name, start)
@@ -433,7 +383,7 @@ class OwnedServices(ContainerSource):
                 else:
                     start()
                 self._unstarted.remove(service)
-                self._last_start = time.monotonic()
+                self.watch.note_start()
 
     # -- waiting for services
 
@@ -468,9 +418,12 @@ class OwnedServices(ContainerSource):
         waited = time.monotonic() - since
         container = self._project.container(service)
         if condition == HEALTHY:
-            self._require_healthy_start(service, container)
+            if name not in self._were_ready:
+                self.watch.require_healthy(service, container)
             health.run_health_check(container)
-        if condition != STARTED and self._is_in_crash_loop(service, container):
+        # The engine counts a restart when it plans it.
+        is_restarting = condition != STARTED and container.status == "restarting"
+        if is_restarting and self.watch.keeps_exiting(service, container.attrs["RestartCount"] - 1):
             raise LabError(f"{service} keeps exiting{health.evidence(container)}")
         try:
             return health.condition_met(container, condition, name or service, waited, timeout)
@@ -483,38 +436,16 @@ class OwnedServices(ContainerSource):
                 return False
             raise
 
-    def _require_healthy_start(self, service: str, container: Any) -> None:
-        if service in self._turned_unhealthy and self._node_names.get(service) not in self._were_ready:
-            raise LabError(
-                f"{service} became unhealthy before it was up{health.evidence(container)}; if it is only slow, give "
-                "its health check a longer `start_period`"
-            )
-
-    def _is_in_crash_loop(self, service: str, container: Any) -> bool:
-        """Whether the engine keeps restarting a service, although those that it may wait for have all started."""
-        count = container.attrs.get("RestartCount", 0)
-        if not count or container.status != "restarting":
-            return False
-        if service not in self._restarts_at_rest:
-            if self.is_at_rest(but=[service]):
-                self._restarts_at_rest[service] = self._project.container(service).attrs["RestartCount"]
-            return False
-        return bool(count >= max(_MAX_CRASHES, self._restarts_at_rest[service] + _LONE_CRASHES))
-
     def _keeps_crashing(self, name: str) -> bool:
         """Whether a node has never started, although the services that it may wait for have nothing left to do."""
         count, _ = self._restarts.get(name, (0, 0.0))
-        if name in self._were_ready or count < _MAX_CRASHES - 1:
+        if name in self._were_ready:
             return False
         crashing = [service_of(self._topology, node) for node in self._restarts.copy()]
         if self._topology.preparation.for_command:
-            return count >= _MAX_CRASHES and not self._project.is_busy(but=crashing)
+            return count >= MAX_CRASHES and not self._project.is_busy(but=crashing)
         service = service_of(self._topology, name)
-        if service in self._restarts_at_rest:
-            return count > self._restarts_at_rest[service]
-        if self._topology.preparation.judges_start and self.is_at_rest(but=crashing):
-            self._restarts_at_rest[service] = count
-        return False
+        return self._topology.preparation.judges_start and self.watch.keeps_exiting(service, count, crashing)
 
     def _ensure_running(self, name: str) -> bool:
         """Restart a node by its policy if it has exited. Returns whether it is running now."""

@@ -33,6 +33,9 @@ class PodLife(Life):
     def restart(self, nodes: Collection[str]) -> str:
         others = [pod for pod in self._neighbours.pods() if workload_of(pod).startswith(_REPLACING)]
         self._delete([*map(self._pods.get, nodes), *others])
+        return self.problem()
+
+    def problem(self) -> str:
         return rollouts.failure(self._pods, with_jobs=False)
 
     def recreate(self) -> str:
