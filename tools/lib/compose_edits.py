@@ -1,74 +1,17 @@
-"""The edits of `tools/compare-compose`: one kind for each thing that the lab rewrites in a compose file.
+"""The edits of `tools/compare-compose` that concern the first start: one kind for each thing that the lab rewrites.
 
-An edit draws its values from so few that they often collide, and does not know whether the result can start. It must
-not break one of laila's promises in a project that does start, because the lab would rightly fail that.
+An edit draws its values from so few that they often collide, and does not know whether the result is sound. It must
+not break one of laila's promises in a project that is otherwise sound, because the lab would rightly fail that.
 """
 
 from __future__ import annotations
 
 import json
-import socket
-from collections.abc import Callable
-from dataclasses import dataclass, field
-from pathlib import Path
 from random import Random
-from typing import Any
 
-Table = dict[str, Any]
-_APPLICATION = """
-import pathlib, time, laila
-laila.connect(timeout=3600).exists("anything").wait()
-pathlib.Path("/tmp/ready").touch()
-time.sleep(3600)
-"""
+from compose_project import REPLICATED, SHARED, STATELESS, Kinds, Project, Table
 
-
-@dataclass
-class Project:
-    name: str
-    """It also begins all other names that must be unique on the engine."""
-    directory: Path
-    table: Table = field(default_factory=dict)
-    external: list[tuple[str, str]] = field(default_factory=list)
-    """The kind and the name of each volume and network that must exist before the project starts."""
-
-    @property
-    def services(self) -> dict[str, Table]:
-        return self.table["services"]
-
-    @property
-    def nodes(self) -> list[str]:
-        return [name for name in self.services if name.startswith("node")]
-
-    @property
-    def application(self) -> Table:
-        return self.services["tickets"]
-
-    def add_service(self, name: str, script: str = "sleep 3600", **settings: Any) -> Table:
-        """Add a service that has nothing to do with laila."""
-        self.services[name] = {
-            "image": self.services["node1"]["image"],
-            "entrypoint": ["sh", "-c", script],
-            "init": True,
-            "networks": {"default": None},
-            "healthcheck": {"test": ["CMD", "true"], "interval": "1s"},
-            **settings,
-        }
-        return self.services[name]
-
-
-def add_application(project: Project, image: str) -> None:
-    """Give a shipped file an application, as the generated project has one."""
-    project.table["secrets"]["laila_write_credential"] = {"file": "./laila-cluster/write-credential.txt"}
-    project.services["tickets"] = {
-        "image": image,
-        "entrypoint": ["python3", "-c", _APPLICATION],
-        "init": True,
-        "networks": {"peers": None, "default": None},
-        "secrets": [{"source": "laila_write_credential", "target": "laila_secret"}],
-        "environment": {"LAILA_STORE": "laila://node1:7400/scratch"},
-        "healthcheck": {"test": ["CMD", "test", "-f", "/tmp/ready"], "interval": "1s", "retries": 40},  # noqa: S108
-    }
+KINDS = Kinds()
 
 
 def _some(project: Project, rng: Random) -> list[str]:
@@ -79,14 +22,9 @@ def _told(changes: object) -> str:
     return json.dumps(changes)
 
 
-def _free_port() -> int:
-    with socket.create_server(("127.0.0.1", 0)) as server:
-        return int(server.getsockname()[1])
-
-
+@KINDS.on()
 def host_ports(project: Project, rng: Random) -> str:
-    # The engine takes the ports of other containers from the same range as the kernel, so move out of that.
-    first = 20_000 + _free_port() % 5000 * 2
+    first = project.port
     changes = {}
     for name in _some(project, rng):
         address = rng.choice(["", "127.0.0.1:", "127.0.0.1:", "127.0.0.2:", "0.0.0.0:", "192.0.2.1:"])
@@ -100,6 +38,7 @@ def host_ports(project: Project, rng: Random) -> str:
     return f"ports {_told(changes)}"
 
 
+@KINDS.on(REPLICATED, SHARED)
 def volume_names(project: Project, rng: Random) -> str:
     names = [f"{project.name}-{end}" for end in ("a", "a", "b", "c", "d", "e f")] + [f"{project.name}_node1"]
     changes = {key: rng.choice(names) for key in rng.sample(project.nodes, 2)}
@@ -108,6 +47,7 @@ def volume_names(project: Project, rng: Random) -> str:
     return f"names of volumes {_told(changes)}"
 
 
+@KINDS.on()
 def network_names(project: Project, rng: Random) -> str:
     names = [f"{project.name}-{end}" for end in "aab"] + [f"{project.name}_peers", "host"]
     changes = {key: rng.choice(names) for key in rng.sample(["peers", "default"], rng.randint(1, 2))}
@@ -116,6 +56,7 @@ def network_names(project: Project, rng: Random) -> str:
     return f"names of networks {_told(changes)}"
 
 
+@KINDS.on()
 def bridge_names(project: Project, rng: Random) -> str:
     changes = {
         key: project.name[-8:] + rng.choice(["a", "a", "b", "-is-too-long"]) for key in ("peers", "default")
@@ -125,6 +66,7 @@ def bridge_names(project: Project, rng: Random) -> str:
     return f"names of bridges {_told(changes)}"
 
 
+@KINDS.on(REPLICATED, SHARED)
 def external_resources(project: Project, rng: Random) -> str:
     kind, key = rng.choice(
         [("volume", "node2"), ("volume", "uploads"), ("network", "peers"), ("network", "default")]
@@ -138,6 +80,7 @@ def external_resources(project: Project, rng: Random) -> str:
     return f"the {kind} {key} is external, and {'exists' if exists else 'is missing'}"
 
 
+@KINDS.on()
 def container_names(project: Project, rng: Random) -> str:
     names = [f"{project.name}-{end}" for end in ("a", "b", "c", "node1-1")] + [f"_{project.name}"]
     changes = {name: rng.choice(names) for name in _some(project, rng)[:2]}
@@ -146,6 +89,7 @@ def container_names(project: Project, rng: Random) -> str:
     return f"container_name {_told(changes)}"
 
 
+@KINDS.on()
 def restart_policies(project: Project, rng: Random) -> str:
     name = rng.choice(sorted(project.services))
     if rng.random() < 0.6:
@@ -161,9 +105,10 @@ def restart_policies(project: Project, rng: Random) -> str:
     return f"{name} has restart_policy: {_told(settings)}"
 
 
+@KINDS.on()
 def log_drivers(project: Project, rng: Random) -> str:
     name = rng.choice(sorted(project.services))
-    nowhere = f"127.0.0.1:{_free_port()}"
+    nowhere = f"127.0.0.1:{project.port}"
     project.services[name]["logging"] = rng.choice(
         [
             {"driver": "none"},
@@ -179,8 +124,9 @@ def log_drivers(project: Project, rng: Random) -> str:
     return f"{name} has logging: {_told(project.services[name]['logging'])}"
 
 
+@KINDS.on()
 def secret_sources(project: Project, rng: Random) -> str:
-    name = rng.choice(["laila_secret", "laila_write_credential"])
+    name = rng.choice(["laila_secret", project.application["secrets"][0]["source"]])
     file = project.directory / project.table["secrets"][name]["file"]
     change = rng.choice(
         [
@@ -209,7 +155,7 @@ def secret_sources(project: Project, rng: Random) -> str:
         file.chmod(0o600)
     elif change == "renamed":
         project.table["secrets"]["mine"] = project.table["secrets"].pop(name)
-        for reference in (one for service in project.services.values() for one in service["secrets"]):
+        for reference in (one for service in project.services.values() for one in service.get("secrets", [])):
             if reference["source"] == name:
                 reference |= {"source": "mine", "target": "laila_secret"}
     elif change == "moved":
@@ -221,6 +167,7 @@ def secret_sources(project: Project, rng: Random) -> str:
     return f"{name} is {change}"
 
 
+@KINDS.on()
 def bind_mounts(project: Project, rng: Random) -> str:
     name = rng.choice(sorted(project.services))
     source = project.directory / "files"
@@ -241,6 +188,7 @@ def bind_mounts(project: Project, rng: Random) -> str:
     return f"{name} mounts {_told(mount)}, whose directory {'exists' if exists else 'is missing'}"
 
 
+@KINDS.on()
 def volume_drivers(project: Project, rng: Random) -> str:
     project.application.setdefault("volumes", []).append("uploads:/uploads")
     project.table["volumes"]["uploads"] = rng.choice(
@@ -256,6 +204,7 @@ def volume_drivers(project: Project, rng: Random) -> str:
     return f"the application's volume has {_told(project.table['volumes']['uploads'])}"
 
 
+@KINDS.on()
 def health_checks(project: Project, rng: Random) -> str:
     slow = {"test": ["CMD", "test", "-f", "/tmp/ready"], "interval": "1s", "retries": 2}  # noqa: S108
     slow["start_period"] = "1ms"  # otherwise that of the image applies
@@ -270,13 +219,14 @@ def health_checks(project: Project, rng: Random) -> str:
             {**slow, "retries": 30, "start_interval": "1s"},
         ]
     )
-    project.add_service("cache", "sleep 4; touch /tmp/ready; sleep 3600", healthcheck=check)
+    project.add_daemon("cache", "sleep 4; touch /tmp/ready; sleep 3600", healthcheck=check)
     condition = rng.choice(["", "service_started", "service_healthy"])
     if condition:
         project.application.setdefault("depends_on", {})["cache"] = {"condition": condition}
     return f"a service that needs 4 s has the health check {_told(check)}, and is awaited as {condition or 'nothing'}"
 
 
+@KINDS.on()
 def exits(project: Project, rng: Random) -> str:
     code = rng.choice([0, 1])
     restart = rng.choice(["no", "no", "on-failure"])
@@ -291,9 +241,10 @@ def exits(project: Project, rng: Random) -> str:
     return f"a service exits with {code}, has restart: {restart}, and is {'awaited' if is_awaited else 'not awaited'}"
 
 
+@KINDS.on(REPLICATED, STATELESS)
 def addresses(project: Project, rng: Random) -> str:
     address = rng.choice(["laila:7400", "node2:7400", "node2:7401", "localhost:7400", "cluster:7400"])
-    project.application["environment"]["LAILA_STORE"] = f"laila://{address}/scratch"
+    project.application["environment"]["LAILA_STORE"] = f"laila://{address}/cluster/tickets"
     change = rng.choice(["", "", "an alias", "a link", "no common network"])
     if change == "an alias":
         project.services["node3"]["networks"]["peers"] = {"aliases": ["cluster", "laila"]}
@@ -304,6 +255,7 @@ def addresses(project: Project, rng: Random) -> str:
     return f"the application dials {address}, and has {change or 'no other change'}"
 
 
+@KINDS.on()
 def builds(project: Project, rng: Random) -> str:
     image = project.services["node1"]["image"]
     (project.directory / "cache").mkdir()
@@ -312,11 +264,13 @@ def builds(project: Project, rng: Random) -> str:
         f"FROM {image}\n{line}\nLABEL project={project.name}\n"
     )
     service = project.add_service("cache", build="./cache", image=f"{project.name}-built")
+    started = {"cache": {"condition": "service_started"}}
     if is_shared := rng.random() < 0.5:
-        project.add_service("worker", image=service["image"], pull_policy="never", depends_on=["cache"])
+        project.add_service("worker", image=service["image"], pull_policy="never", depends_on=started)
     return f"a service is built with {line or 'no further step'}{', and another has its image' if is_shared else ''}"
 
 
+@KINDS.on()
 def shared_networks(project: Project, rng: Random) -> str:
     owner = rng.choice(["node1", "cache", "nobody"])
     project.add_service("cache")
@@ -327,10 +281,11 @@ def shared_networks(project: Project, rng: Random) -> str:
     return f"a sidecar uses the network of {owner}, and has the ports {sidecar.get('ports', [])}"
 
 
+@KINDS.on()
 def replicas(project: Project, rng: Random) -> str:
     count = rng.choice([0, 2, 2])
     service = project.add_service("cache", deploy={"replicas": count})
-    first = 20_000 + _free_port() % 5000 * 2
+    first = project.port
     settings = rng.choice(
         [
             {},
@@ -341,27 +296,3 @@ def replicas(project: Project, rng: Random) -> str:
     )
     service |= settings
     return f"a service has {count} replicas and {_told(settings)}"
-
-
-EDITS: dict[str, Callable[[Project, Random], str]] = {
-    edit.__name__: edit
-    for edit in (
-        host_ports,
-        volume_names,
-        network_names,
-        bridge_names,
-        external_resources,
-        container_names,
-        restart_policies,
-        log_drivers,
-        secret_sources,
-        bind_mounts,
-        volume_drivers,
-        health_checks,
-        exits,
-        addresses,
-        builds,
-        shared_networks,
-        replicas,
-    )
-}

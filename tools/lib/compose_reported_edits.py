@@ -1,0 +1,3 @@
+from compose_project import Kinds
+
+KINDS = Kinds()
