@@ -286,7 +286,7 @@ def replicas(project: Project, rng: Random) -> str:
     count = rng.choice([0, 2, 2])
     service = project.add_service("cache", deploy={"replicas": count})
     first = project.port
-    settings = rng.choice(
+    settings: Table = rng.choice(
         [
             {},
             {"ports": [f"127.0.0.1:{first}:80"]},

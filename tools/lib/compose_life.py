@@ -348,4 +348,5 @@ def _dependencies(service: Table) -> dict[str, Table]:
     implied = [link.partition(":")[0] for link in service.get("links", [])]
     if owner := _network_owner(service):
         implied.append(owner)
-    return {name: {"condition": "service_started"} for name in implied} | service.get("depends_on", {})
+    declared: dict[str, Table] = service.get("depends_on", {})
+    return {name: {"condition": "service_started"} for name in implied} | declared

@@ -253,7 +253,17 @@ class Bases:
 
     def _read(self, file: str) -> Table:
         """Return a compose file as one table, with nothing in it that belongs to one name or directory."""
-        argv = ["docker", "compose", "-p", "base", "-f", self._directory / file, "config", "--format", "json"]
+        argv = [
+            "docker",
+            "compose",
+            "-p",
+            "base",
+            "-f",
+            str(self._directory / file),
+            "config",
+            "--format",
+            "json",
+        ]
         text = subprocess.check_output(argv, env={**os.environ, "LAILA_IMAGE": IMAGE}, text=True)
         table: Table = json.loads(text.replace(str(self._directory), "."))
         table = {key: table.get(key, {}) for key in ("services", "networks", "volumes", "secrets")}
