@@ -195,7 +195,7 @@ class _Life:
                 dependencies = _dependencies(self._services[one.service])
                 needed |= {name for name, how in dependencies.items() if how.get("required", True)}
             if missing := sorted(needed & {one.service for one in left}):
-                raise Broken(f"{returning[0].service} returns, but not {', '.join(missing)}")
+                raise Broken(f"other services return, but not {', '.join(missing)}")
         self._docker("kill", *(one.name for one in containers))
         if not returning:
             self.up()
