@@ -293,6 +293,33 @@ def test_nodes_that_cannot_read_their_real_volumes_fail_and_change_nothing(tmp_p
 
 
 @pytest.mark.thorough
+@pytest.mark.parametrize(
+    ("renamed", "code", "sentence"),
+    [
+        (
+            ["node1", "node2", "node3"],
+            1,
+            "FAILED: .* would start empty on .* behind in NAME_node1, NAME_node2",
+        ),
+        (["node3"], 0, "Not covered: the data in NAME_node3, which your files no longer use"),
+    ],
+    ids=["all", "one"],
+)
+def test_data_that_a_renamed_volume_leaves_behind_is_named(renamed, code, sentence, tmp_path):
+    with deployed(tmp_path) as (name, compose):
+        compose("down", "--timeout=1")
+
+        def edit(table, directory):
+            rename(table, name)
+            for node in renamed:
+                table["volumes"][node] = {"name": f"{name}-new-{node}"}
+
+        found, output = check("replicated", edit, tmp_path, *SHORT, promises=[])
+    assert found == code, output
+    assert re.search(sentence.replace("NAME", name), " ".join(output.split())), output
+
+
+@pytest.mark.thorough
 def test_real_data_that_needs_the_real_secret_fails_no_sound_project(tmp_path):
     program = """
 import laila, pathlib, time

@@ -33,6 +33,10 @@ class Life(Capability):
         """Kill all containers, and start them as the engine would. Where pods have no order, `recreate` covers it."""
         raise NotImplementedError
 
+    def abandoned_data(self) -> str:
+        """Say which data the real nodes would leave behind, because their volumes have other names now, or ""."""
+        return ""
+
     def real_volumes(self) -> Sequence[str]:
         """Return the names of the real deployment's volumes on whose files the copy can be started."""
         return ()

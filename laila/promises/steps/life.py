@@ -42,6 +42,8 @@ def outlasts_new_containers(session: LailaSession) -> str:
     has_pods = isinstance(session.topology.source, KubernetesSpec)
     event = "all pods were replaced" if has_pods else "`docker compose down` and `up`"
     nodes = session.context.names
+    if problem := life.abandoned_data():
+        session.fail(problem)
     real = ", ".join(life.real_volumes())
     with _witnessed(session, event, nodes):
         is_on_real = bool(real) and _starts_on_real_volumes(session, life, real)

@@ -69,6 +69,19 @@ class ComposeLife(Life):
     def recreate(self) -> str:
         return self._outcome(partial(self._down_and_up, {}))
 
+    def abandoned_data(self) -> str:
+        if not (old := ", ".join(self._real_volumes.abandoned)):
+            return ""
+        services = self._project.original["services"]
+        needed = {name for node in self._nodes for name in compose_file.with_dependencies(services, node)}
+        if new := ", ".join(self._real_volumes.all_new(needed)):
+            return (
+                f"the deployment would start empty on {new}, and leave its data behind in {old}; keep the old `name` "
+                "of each volume, or remove what you no longer need with `docker volume rm`"
+            )
+        self._not_covered.append(f"the data in {old}, which your files no longer use")
+        return ""
+
     def real_volumes(self) -> Sequence[str]:
         return [self._real_volumes.names[key] for key in self._overlays]
 

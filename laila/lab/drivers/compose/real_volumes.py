@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from contextlib import suppress
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any
 
+from laila.errors import BadConfig
+from laila.lab.drivers.compose import file as compose_file
+from laila.lab.drivers.compose.file import PROJECT_LABEL, Table
 from laila.lab.drivers.compose.project import ComposeProject
 from laila.lab.drivers.docker.run_engine import RunEngine
+from laila.system.grouping import grouped
 
 if TYPE_CHECKING:
     import tarfile
@@ -36,6 +41,33 @@ class RealVolumes:
         """Those of the `candidates` that have files. An empty volume is filled from the image, as a new one is."""
         return {key: self.candidates[key] for key in self._roots}
 
+    @cached_property
+    def abandoned(self) -> list[str]:
+        """The names of the project's volumes that have files, and that its compose files no longer use."""
+        original = self._project.original
+        filters = {"label": [f"{PROJECT_LABEL}={original['name']}", "com.docker.compose.volume"]}
+        listing = self._engine.request("list its volumes", partial(self._engine.client.api.volumes, filters))
+        names = {
+            one["Name"] for one in listing["Volumes"] or () if one["Driver"] == "local" and not one["Options"]
+        }
+        names -= _names_in(original)
+        if names:
+            with suppress(BadConfig):  # an inactive service may need a file or a variable that is missing
+                names -= _names_in(compose_file.read(self._project.files, ["*"]))
+        if not names:
+            return []
+        look = partial(self._project.bind_sources("real").roots_with_files, names)
+        return sorted(self._engine.request("look at the project's volumes", look))
+
+    def all_new(self, services: Collection[str]) -> list[str]:
+        """Return the volumes at a mount point of these services where none of them has files yet."""
+        mounts = (mount for name in services for mount in self._project.original["services"][name]["volumes"])
+        keys = grouped(
+            (one["target"], one["source"]) for one in mounts if one.get("source") in self.candidates
+        )
+        new = (key for group in keys.values() if self.names.keys().isdisjoint(group) for key in group)
+        return sorted({self.candidates[key] for key in new})
+
     def overlays(self) -> dict[str, str]:
         """Create an overlay of each volume, and return their names by key. One that cannot be mounted is missing."""
         sources = self._project.bind_sources("real")
@@ -60,3 +92,7 @@ class RealVolumes:
             return {key: (path, roots[name]) for key, (name, path) in directories.items() if name in roots}
 
         return self._engine.request("look at the project's volumes", find)
+
+
+def _names_in(table: Table) -> set[str]:
+    return {(volume or {}).get("name", key) for key, volume in table["volumes"].items()}
