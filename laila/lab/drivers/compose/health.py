@@ -68,7 +68,7 @@ def condition_met(
 
 def evidence(container: Any) -> str:
     """Return what a container's health check and the container itself have last said, as the end of a message."""
-    output = last_lines((_health(container).get("Log") or [{}])[-1].get("Output", ""))
+    output = "; ".join(error_lines((_health(container).get("Log") or [{}])[-1].get("Output", "")))
     return (f"; its health check said: {output}" if output else "") + _last_output(container)
 
 
