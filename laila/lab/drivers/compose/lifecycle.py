@@ -29,7 +29,7 @@ from laila.lab.drivers.compose.source import ContainerSource
 from laila.lab.drivers.compose.start_watch import MAX_CRASHES, StartWatch
 from laila.lab.drivers.docker import podman
 from laila.lab.drivers.docker.nodes import ContainerDriver
-from laila.system.runtime.concurrency import in_parallel
+from laila.system.runtime.concurrency import in_parallel, wait_until
 
 COMPLETION_TIMEOUT = 600.0
 """Seconds that a one-shot service may take. A compose file sets no limit."""
@@ -40,6 +40,8 @@ does in the engine, where the longest is a minute.
 STABLE_AFTER = 10.0
 """Seconds after which a restarted node counts as stable, and its backoff is reset."""
 _ONLY_START = ("--detach", "--no-deps", "--no-recreate", "--no-build", "--pull", "never")
+_FULL_LOOK = 1.0
+"""The most seconds between two looks at all services that are starting."""
 _CRASH_WINDOW = 5.0
 """Seconds for which a service that the engine has restarted must run, before it counts as up."""
 _FIRST_LOOK = timedelta(seconds=0.5)
@@ -178,7 +180,16 @@ class OwnedServices(ContainerSource):
                     waiting.append(service)
             if not waiting:
                 return running
-            time.sleep(POLL_INTERVAL)
+            self._wait_for_news(waiting[0])
+
+    def _wait_for_news(self, service: str) -> None:
+        """Watch only one service for a while. A look at all of them takes time from their start."""
+        time.sleep(POLL_INTERVAL)
+        wait_until(
+            lambda: not health.is_starting(self._project.container(service)),
+            _FULL_LOOK,
+            interval=POLL_INTERVAL,
+        )
 
     def _is_system_node(self, service: str) -> bool:
         return service in self._node_names and not self._topology.node(self._node_names[service]).application
