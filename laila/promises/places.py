@@ -11,6 +11,7 @@ All users of a place must see each other's writes, and exclude each other.
 
 from __future__ import annotations
 
+import posixpath
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import PurePosixPath
@@ -68,6 +69,8 @@ class Place:
     has_values: bool = True
     lasts: bool = True
     """Whether its values and tokens must outlast all containers."""
+    location: PurePosixPath | None = None
+    """The files of a directory, as in `Deployment.volumes`."""
 
     @property
     def is_directory(self) -> bool:
@@ -122,7 +125,24 @@ class Places:
             users = [
                 User(node, node, self._on_volume(inventories(topology)[node].volumes[0])) for node in nodes
             ]
-            self._found["volume",] = Place("the shared volume", users)
+            self._found["volume",] = Place("the shared volume", users, location=self._shared_location())
+
+    def _shared_location(self) -> PurePosixPath | None:
+        node = self._topology.system_names[0]
+        return _location(self._deployment.volumes(node), inventories(self._topology)[node].volumes[0])
+
+    def mounting(self, place: Place) -> list[str]:
+        """Return the titles of the applications that have some of a directory's files."""
+        if (location := place.location) is None:
+            return []
+        return [
+            application.title
+            for application in self._applications
+            if any(
+                location.is_relative_to(source) or source.is_relative_to(location)
+                for source in application.copies[0].volumes.values()
+            )
+        ]
 
     def _on_volume(self, volume: str) -> str:
         return f"{run_directory(self._driver, volume)}/life"
@@ -132,11 +152,12 @@ class Places:
         directories = {}
         for variable in (STORE, LOCKS):
             value = application.environment.get(variable, "")
-            if value.removeprefix("flock:").startswith("/"):
-                directories[variable] = value.removeprefix("flock:").partition("?")[0]
+            path = value.removeprefix("flock:").partition("?")[0]
+            if path.startswith("/") or (path.startswith(("./", "../")) and application.working_dir):
+                directories[variable] = posixpath.normpath(posixpath.join(application.working_dir, path))
             elif value and not value.startswith(SCHEME):
                 self.not_covered.append(
-                    f"{variable} of {application.title}, which is not on the nodes or a volume"
+                    f"{variable} of {application.title}, because the lab uses only nodes and known directories"
                 )
         credential = self._credential(application)
         for variable, value in addresses.items() if credential else ():
@@ -145,7 +166,11 @@ class Places:
             self._add_directory(application, variable, directory, bool(credential))
         if credential and not directories:
             is_on_volume = self._add_shared_volume(application)
-            if not is_on_volume and not any(given_addresses(application)):
+            has_variable = any(given_addresses(application)) or application.environment.keys() & {
+                STORE,
+                LOCKS,
+            }
+            if not is_on_volume and not has_variable:
                 self.not_covered.append(
                     f"the address that {application.title} uses, because no variable has it"
                 )
@@ -214,7 +239,7 @@ class Places:
             self.not_covered.append(f"{title}, which may be in your real storage")
         elif variable == LOCKS:
             users = list(self._users(application, path, variable=variable))
-            place = Place(title, users, has_values=False, lasts=False)
+            place = Place(title, users, has_values=False, lasts=False, location=location)
             # Those who work on the same data mean the same locks.
             for key in (path, location, application.environment.get(STORE)):
                 if key is not None:
@@ -222,7 +247,7 @@ class Places:
         else:
             # The directory belongs to a store, which overlooks only this name.
             own = f"{path}/.laila-lab-{self._driver.run.run_id}"
-            place = Place(title, list(self._users(application, own, variable=variable)))
+            place = Place(title, list(self._users(application, own, variable=variable)), location=location)
             program = application.image, application.entrypoint, application.command
             self._add((STORE, path, program), place)
             self._add((STORE, location), place)
@@ -250,8 +275,7 @@ class Places:
         """Make an application a user of the nodes' volume, if it has that. Its code may name any directory there."""
         if (place := self._found.get(("volume",))) is None:
             return False
-        node = self._topology.system_names[0]
-        volume = _location(self._deployment.volumes(node), inventories(self._topology)[node].volumes[0])
+        volume = place.location
         for point, source in application.copies[0].volumes.items():
             if volume is not None and volume.is_relative_to(source):
                 place.users += self._users(

@@ -92,8 +92,8 @@ class LailaSession(SystemSession):
         """The limits that the deployment sets for each node, as far as the lab has raised them."""
         self.findings: dict[str, Any] = {}
         """What the steps have measured, as JSON for the report."""
-        self.caveats: list[str] = []
-        """The sentences, without their periods, with which steps qualify an ok verdict."""
+        self.remarks: list[str] = []
+        """The sentences, without their periods, that steps add to an ok verdict."""
         self.not_covered: list[str] = []
         """What the steps could not show, each as the end of a sentence."""
         self.services_up_at = 0.0
@@ -255,7 +255,6 @@ class LailaSession(SystemSession):
         summary = summarize(
             self.findings, self.names, self.history.events, bool(self.context.trial.judgements)
         )
-        caveat = ". ".join([*self.caveats, *self._other_builds()])
         not_covered = list(self.not_covered)
         if self._deployment is not None and self.topology.source.borrowed:
             not_covered.append(
@@ -263,7 +262,8 @@ class LailaSession(SystemSession):
             )
         if inactive := surroundings(self.topology).files.inactive_services:
             not_covered.append(f"the services of inactive profiles ({', '.join(inactive)})")
-        return replace(summary, caveat=caveat, not_covered=tuple(dict.fromkeys(not_covered)))
+        gaps = [f"Not covered: {gap}" for gap in dict.fromkeys(not_covered)]
+        return replace(summary, remarks=(*self.remarks, *self._other_builds(), *gaps))
 
     def causes(self) -> list[str]:
         hints = []

@@ -172,17 +172,17 @@ MISTAKES = {
     pool_in_the_container: ("replicated", "FAILED an acknowledged write is gone .* the pool files of node3"),
     one_shot_that_runs_once: (
         "replicated",
-        "FAILED: it outlasts new containers: .* migrate exited .* File exists",
+        "FAILED: live through new containers: .* migrate exited .* File exists",
     ),
     stale_pid_file: (
         "replicated",
-        "FAILED: it outlasts a reboot: after a reboot, shop keeps exiting.* File exists",
+        "FAILED: .* after a reboot, .* shop keeps exiting.* File exists",
     ),
     gives_up_without_nodes: (
         "replicated",
-        "FAILED: it outlasts a reboot: after a reboot, shop exited with code 1",
+        "FAILED: .* after a reboot, .* shop exited with code 1",
     ),
-    node_without_a_policy: ("replicated", "FAILED: .* after a reboot, node2 stays down"),
+    node_without_a_policy: ("replicated", "FAILED: .* after a reboot, .* node2 stays down"),
     contested_address: ("replicated", "FAILED: .* after a reboot, .* Address already in use.* `ip_range`"),
     copies_on_a_pool_of_one_node: (
         "replicated",
@@ -191,7 +191,7 @@ MISTAKES = {
     removes_locks: ("shared-volume", "file locking FAILED .* the entrypoint removes locks"),
     service_removes_locks: (
         "shared-volume",
-        "file locking FAILED shop-2 got a lock that shop still held .* after a restart of .* the start of shop",
+        "file locking FAILED shop-2 got a lock that shop still held .* after a restart .* of the service shop",
     ),
     locks_of_each_copy: (
         "shared-volume",
@@ -217,7 +217,7 @@ def test_a_sound_project_lives_through_all_and_is_told_what_was_not_covered(tmp_
         add_locking_shop(
             table, directory, f"rm -f /mnt/shared/*.part; {ASLEEP}", depends_on={"seed": COMPLETED}
         )
-        table["services"]["seed"] = {"image": NODE.name, "entrypoint": ["true"]}
+        table["services"]["seed"] = {"image": NODE.name, "entrypoint": ["true"], "volumes": ["/cache"]}
         table["services"]["tools"] = {"image": NODE.name, "profiles": ["tools"]}
 
     code, output = check("shared-volume", edit, tmp_path, *SHORT, promises=[])
@@ -230,6 +230,8 @@ def test_a_sound_project_lives_through_all_and_is_told_what_was_not_covered(tmp_
     assert [gap.split()[:3] for gap in gaps] == [
         ["what", "your", "services"],
         ["a", "start", "on"],
+        ["what", "seed", "keeps"],
+        ["the", "data", "that"],
         ["the", "services", "of"],
     ]
 

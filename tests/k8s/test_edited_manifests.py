@@ -257,7 +257,7 @@ def test_an_application_lives_through_new_pods_and_its_failing_command_is_named(
         tmp_path, "replicated", script, {"LAILA_STORE": "laila://laila:7400/cluster/shop"}
     )
     assert code == 0, output
-    assert re.search(r"A laila command in shop-\S+ said: ", output), output
+    assert re.search(r"A laila command in shop-\S+ reported a problem", output), output
     assert "Not covered: a start on existing data, because the copy has new claims." in output
 
 

@@ -31,6 +31,7 @@ def service(name, volumes=None, copies=1, has_credential=True, **environment):
         name,
         name,
         environment=environment,
+        working_dir="/srv/app",
         mount_points=("/run/secrets",) if has_credential else (),
         copies=tuple(Copy(f"{name}{number}", mounts) for number in range(1, copies + 1)),
     )
@@ -120,18 +121,27 @@ def test_a_service_with_a_credential_uses_the_nodes_volume_where_it_has_it():
     [
         (service("web", copies=2, LAILA_LOCKS="/tmp/locks"), "each container has locks of its own", ""),  # noqa: S108
         (service("web", LAILA_STORE="/data"), "its data ends with the container", ""),
+        (service("web", LAILA_STORE="./data?application=web"), "is /srv/app/data, which is on no volume", ""),
         (service("web", LAILA_LOCKS="/locks"), "", "only its own container sees"),
-        (service("web", LAILA_LOCKS="redis://cache"), "", "not on the nodes or a volume"),
+        (service("web", LAILA_LOCKS="redis://cache"), "", "only nodes and known directories"),
         (service("web"), "", "no variable has it"),
     ],
 )
 def test_what_cannot_be_used_is_a_problem_or_is_named(application, problem, gap):
     places = places_of(application)
     assert [problem in one for one in places.problems] == [True] * bool(problem)
-    assert gap in " ".join(places.not_covered)
+    assert [gap in one for one in places.not_covered if gap] == [True] * bool(gap)
 
 
 def test_a_variable_from_a_common_file_is_no_mistake():
     web = service("web", {"/locks": "/volumes/locks"}, LAILA_LOCKS="/locks")
     assert places_of(web, service("db", has_credential=False, LAILA_LOCKS="/locks")).problems == []
     assert places_of(web, service("job", LAILA_LOCKS="/locks")).problems
+
+
+def test_a_relative_store_is_used_on_its_volume_and_whoever_mounts_that_is_a_suspect():
+    web = service("web", {"/srv": "/volumes/web"}, copies=2, LAILA_STORE="../data")
+    places = places_of(web, service("janitor", {"/all": "/volumes"}, has_credential=False), service("other"))
+    (store,) = (place for place in places if place.title == "LAILA_STORE of web")
+    assert [user.address for user in store.users] == ["/srv/data/.laila-lab-7"] * 2
+    assert places.mounting(store) == ["web", "janitor"]

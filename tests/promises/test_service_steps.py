@@ -32,7 +32,7 @@ def session_with(clock, crashes, log=b"", up_at=90.0, faults=({"from": 10.0, "he
         history=SimpleNamespace(began=100.0),
         context=SimpleNamespace(trial=SimpleNamespace(faults=faults)),
         services_up_at=up_at,
-        caveats=[],
+        remarks=[],
         not_covered=[],
         fail=fail,
         set_status=lambda text: None,
@@ -55,9 +55,9 @@ def test_an_exit_that_no_fault_explains_fails_even_if_the_first_one_met_a_fault(
 def test_exits_during_faults_are_named(clock):
     session = session_with(clock, [crash(111.0), crash(115.0), crash(119.0 + AFTERMATH)])
     services_kept_running(session)
-    (caveat,) = session.caveats
-    assert caveat.startswith("During a fault, the service shop exited with code 3")
-    assert caveat.endswith("(3 times in all)")
+    (remark,) = session.remarks
+    assert remark.startswith("During a fault, the service shop exited with code 3")
+    assert remark.endswith("(3 times in all)")
 
 
 @pytest.mark.parametrize(("up_at", "end"), [(109.0, 109.0 + WATCH), (90.0, 121.0)])
@@ -77,7 +77,7 @@ def test_a_run_without_faults_does_not_wait(clock):
 def test_a_failing_command_is_named_but_not_the_progress_of_a_lock(clock):
     waiting = b"2027-01-08T10:00:00.1Z laila: waiting for lock 'a'\n2027-01-08T10:00:01.1Z laila: acquired lock 'a'\n"
     session = session_with(clock, [], waiting)
-    assert (services_kept_running(session), session.caveats) == ("none exited with an error", [])
+    assert (services_kept_running(session), session.remarks) == ("none exited with an error", [])
     session = session_with(clock, [], b"2027-01-08T09:00:00.1Z laila: cannot write /backups\n" + waiting)
     services_kept_running(session)
-    assert session.caveats == ["A laila command in job said: cannot write /backups"]
+    assert session.remarks == ["A laila command in job reported a problem: cannot write /backups"]

@@ -124,6 +124,8 @@ class Application:
     """False for a workload that has no pod, such as a CronJob."""
     copies: tuple[Copy, ...] = ()
     """Its containers, of which there are several if it has replicas."""
+    working_dir: str = ""
+    """Empty if only its image knows it."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -109,7 +109,7 @@ class Summary:
         details: Measurements by name, as JSON. They are saved in `result.json`.
         finding: Describes a failed run. If it is empty, the step that has failed does.
         caveat: A sentence, without its full stop, that qualifies an ok verdict.
-        not_covered: What an ok verdict says nothing about, each as the end of a sentence.
+        remarks: Further such sentences, each of which gets a line of its own.
     """
 
     sentence: str = ""
@@ -117,7 +117,7 @@ class Summary:
     details: Mapping[str, Any] = field(default_factory=dict)
     finding: str = ""
     caveat: str = ""
-    not_covered: tuple[str, ...] = ()
+    remarks: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -353,8 +353,8 @@ class RunResult:
             caveats.append(f"The report explains {quantity(count, 'inconclusive result')}")
         if excused := [step.title for step in self.steps if step.excused]:
             caveats.append(f"Not checked here: {', '.join(excused)}")
-        gaps = "".join(f"\nNot covered: {gap}." for gap in self.summary.not_covered)
-        return "".join(f" {caveat}." for caveat in caveats if caveat) + gaps
+        remarks = "".join(f"\n{remark}." for remark in self.summary.remarks)
+        return "".join(f" {caveat}." for caveat in caveats if caveat) + remarks
 
     def to_dict(self) -> dict[str, Any]:
         """Return the contents of `result.json`."""

@@ -126,7 +126,7 @@ PLACES = session_step(
 )
 NEW_CONTAINERS = session_step(
     "recreate",
-    "it outlasts new containers",
+    "live through new containers",
     life.outlasts_new_containers,
     "Every upgrade replaces the containers, and runs the one-shot services and init containers again. Only the "
     "volumes stay, with the owners and the files that they have by then.",
@@ -135,7 +135,7 @@ NEW_CONTAINERS = session_step(
 )
 RESTARTS = session_step(
     "restart",
-    "it outlasts restarts",
+    "live through restarts",
     life.outlasts_restarts,
     "A service may restart at any time, and `docker compose up` runs the one-shot services again, while others hold "
     "locks. If a lock file is removed, the next holder creates another one, and then two hold the same lock.",
@@ -144,7 +144,7 @@ RESTARTS = session_step(
 )
 REBOOT = session_step(
     "reboot",
-    "it outlasts a reboot",
+    "live through a reboot",
     life.outlasts_a_reboot,
     "After a power cut, the engine starts the containers that have a restart policy in any order. It ignores "
     "`depends_on`, and runs no one-shot service.",

@@ -99,7 +99,7 @@ def places_are_shared(session: LailaSession) -> str:
         for place in places
         if place.users[1:]
     ]
-    return "; ".join(shared) or "no two of them have a place in common"
+    return "; ".join(reversed(shared)) or "no two of them have a place in common"
 
 
 def _entrances(session: LailaSession) -> list[Entrance]:

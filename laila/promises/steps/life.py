@@ -30,7 +30,6 @@ from laila.promises.stand_ins import (
     volume_storage,
 )
 from laila.promises.steps import deployment, services
-from laila.system.display.formatting import quantity
 
 _NEEDS_REAL_SECRET = re.compile("|".join(error.__name__ for error in (UntrustedSigner, CredentialRevoked)))
 """What a service prints that reads an artifact at its start, or whose credential the real registry has revoked."""
@@ -50,7 +49,11 @@ def outlasts_new_containers(session: LailaSession) -> str:
         up_at = _live_through(session, f"after {event}", life.recreate, nodes)
     services.require_no_crash(session, up_at, f"after {event}")
     session.not_covered += life.not_covered()
-    return _kept(session) + (f"; it also starts on what {real} hold now" if is_on_real else "")
+    if has_services(session.topology):
+        session.not_covered.append("the data that your services keep outside laila")
+    if is_on_real:
+        session.remarks.append(f"The copy also starts on what {real} hold now")
+    return _kept(session)
 
 
 def _starts_on_real_volumes(session: LailaSession, life: Life, names: str) -> bool:
@@ -79,9 +82,9 @@ def outlasts_restarts(session: LailaSession) -> str:
     rounds = [others if has_real_volume(session.topology) else []]
     if rounds[0] and hooks_on(volume_storage(session.topology)[:1]):
         rounds.append([first])
-    services_too = ["your services"] if has_services(session.topology) else []
+    services_too = "your services" if has_services(session.topology) else ""
     for nodes in rounds:
-        event = f"a restart of {', '.join([*nodes, *services_too])}"
+        event = f"a restart of {' and '.join(filter(None, (', '.join(nodes), services_too)))}"
         with _witnessed(session, event, nodes):
             up_at = _live_through(
                 session, f"after {event}", partial(life.restart, nodes), [*nodes, *applications]
@@ -95,7 +98,7 @@ def outlasts_a_reboot(session: LailaSession) -> str:
     life = session.driver.require(Life)
     nodes = session.context.names
     with _witnessed(session, "a reboot", nodes):
-        up_at = _live_through(session, "after a reboot", life.reboot, nodes)
+        up_at = _live_through(session, "after a reboot, which ignores `depends_on`", life.reboot, nodes)
     # A service that has waited for another may still give up on that attempt, and be restarted.
     services.require_no_crash(session, up_at, "after a reboot", [(up_at, up_at)])
     session.not_covered += life.not_covered()
@@ -103,7 +106,7 @@ def outlasts_a_reboot(session: LailaSession) -> str:
 
 
 def _kept(session: LailaSession) -> str:
-    return f"all is up again, with the values and locks of {quantity(len(list(session.places)), 'place')}"
+    return f"all is up, and {len(list(session.places))} pools or directories kept their values and locks"
 
 
 def _live_through(session: LailaSession, when: str, event: Callable[[], str], nodes: Sequence[str]) -> float:
@@ -164,9 +167,5 @@ def _suspects(session: LailaSession, place: Place) -> str:
     topology = session.topology
     if not place.is_directory:
         return hooks_on(replica_storage(topology)) or "something in an image"
-    own = [user.title for user in place.users if not isinstance(user.origin, str)]
-    hooks = hooks_on(volume_storage(topology))
-    return (
-        " or ".join(filter(None, (hooks, *(f"the start of {title}" for title in own))))
-        or "a service or an image"
-    )
+    own = [f"the start of {title}" for title in session.places.mounting(place)]
+    return " or ".join(filter(None, (hooks_on(volume_storage(topology)), *own))) or "something in an image"

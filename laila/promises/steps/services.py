@@ -36,17 +36,21 @@ def services_kept_running(session: LailaSession) -> str:
     until = up_at + WATCH if faults else 0.0
     crashes = require_no_crash(session, 0.0, "with no fault active", faults, until)
     remarks = [
-        f"during a fault, {plain(str(group[-1]))}{_times(len(group))}"
+        f"During a fault, {plain(str(group[-1]))}{_times(len(group))}"
         for group in grouped((crash.title, crash) for crash in crashes).values()
     ]
     remarks += _complaints(session)
-    session.caveats += [remark[0].upper() + remark[1:] for remark in remarks]
+    session.remarks += remarks
     session.not_covered.append(
         f"what your services do later than {time.monotonic() - up_at:.0f} s after their start"
     )
     if not faults:
         session.not_covered.append("restarts, new containers and a reboot, because this run has no faults")
-    return "; ".join(remarks) or "none exited with an error"
+    return (
+        "none exited by itself, but see the remarks after the verdict"
+        if remarks
+        else "none exited with an error"
+    )
 
 
 def require_no_crash(
@@ -94,7 +98,7 @@ def _complaints(session: LailaSession) -> Iterator[str]:
     for service, log in sorted(logs.items()):
         if found := _COMPLAINT.findall(log.decode("utf-8", "replace")):
             said = plain(found[-1].strip()[:_MAX_QUOTED])
-            yield f"a laila command in {service} said: {said}{_times(len(found))}"
+            yield f"A laila command in {service} reported a problem{_times(len(found))}: {said}"
 
 
 def _times(count: int) -> str:

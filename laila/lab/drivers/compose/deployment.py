@@ -125,6 +125,7 @@ class ComposeDeployment(Deployment):
                         tuple(map(str, exposure.mount_points(self._project.original, name))),
                         tuple(reference["source"] for reference in service.get("secrets") or ()),
                         copies=self._copies_of(name),
+                        working_dir=container.attrs["Config"].get("WorkingDir") or "/",
                     )
                 )
         return applications

@@ -11,6 +11,7 @@ with fixed addresses come after all others, which may have taken those by then.
 
 from __future__ import annotations
 
+import re
 import time
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from functools import cached_property, partial
@@ -30,6 +31,7 @@ from laila.lab.drivers.life import STOP_GRACE, Life
 from laila.system.grouping import grouped
 from laila.system.runtime.concurrency import in_parallel, wait_until
 
+_ANONYMOUS = re.compile("[0-9a-f]{64}")
 _HEAD_START = 1.0
 """Seconds for which services run at a reboot before what they need is started."""
 _LONGEST_HEAD_START = 8.0
@@ -123,7 +125,18 @@ class ComposeLife(Life):
         return ""
 
     def not_covered(self) -> Sequence[str]:
-        return self._not_covered
+        return [*self._not_covered, *self._anonymous_volumes()]
+
+    def _anonymous_volumes(self) -> Iterator[str]:
+        """Only a service's own code knows whether it keeps a cache there, or data."""
+        for name in self._services.active:
+            if name not in self._nodes and compose_file.REPLICA_OF not in self._project.services[name]:
+                mounts = self._project.container(name).attrs["Mounts"]
+                for mount in (mount for mount in mounts if _ANONYMOUS.fullmatch(mount.get("Name", ""))):
+                    yield (
+                        f"what {name} keeps in the anonymous volume at {mount['Destination']}, which is lost at "
+                        "`docker compose down`"
+                    )
 
     @property
     def _nodes(self) -> list[str]:

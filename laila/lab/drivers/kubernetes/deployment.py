@@ -130,6 +130,7 @@ class PodDeployment(Deployment):
                 tuple(references.mounted_secrets(pod["spec"], container)),
                 is_running="name" in pod["metadata"],
                 copies=tuple(self._copies_of(title, container["name"])),
+                working_dir=container.get("workingDir", ""),
             )
             for title, pod in self._other_pods.items()
             for container in pod["spec"]["containers"]
