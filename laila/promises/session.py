@@ -263,7 +263,7 @@ class LailaSession(SystemSession):
         if inactive := surroundings(self.topology).files.inactive_services:
             not_covered.append(f"the services of inactive profiles ({', '.join(inactive)})")
         gaps = [f"Not covered: {gap}" for gap in dict.fromkeys(not_covered)]
-        return replace(summary, remarks=(*self.remarks, *self._other_builds(), *gaps))
+        return replace(summary, caveat=".\n".join([*self.remarks, *self._other_builds(), *gaps]))
 
     def causes(self) -> list[str]:
         hints = []

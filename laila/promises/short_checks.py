@@ -177,8 +177,8 @@ class DeploymentSystem(PromisesSystem):
         return [*super().steps(topology), *_with_keys(keys)]
 
     def faults(self, topology: Topology) -> list[str]:
-        """The nodes must lose their links and dial again. How they notice that, no deployment can change."""
-        return [f"isolate:for={topology.dead_after + 0.5:g}", "pause:for=1"]
+        """Long enough for an election. How nodes notice a silent peer, no deployment can change."""
+        return ["isolate:for=3"]
 
     def final_steps(self, topology: Topology) -> Sequence[Step]:
         if not _is_copy(topology):

@@ -7,7 +7,7 @@ from collections.abc import Collection, Sequence
 
 from laila.lab.drivers.capabilities import Capability
 
-STOP_GRACE = 2
+STOP_GRACE = 1
 """Seconds that a container gets to stop. A node that the others cannot do without would wait much longer."""
 
 

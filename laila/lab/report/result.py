@@ -108,8 +108,7 @@ class Summary:
         tiles: Numbers for the top of the page.
         details: Measurements by name, as JSON. They are saved in `result.json`.
         finding: Describes a failed run. If it is empty, the step that has failed does.
-        caveat: A sentence, without its full stop, that qualifies an ok verdict.
-        remarks: Further such sentences, each of which gets a line of its own.
+        caveat: Sentences that qualify an ok verdict, one on each line. The last one has no full stop.
     """
 
     sentence: str = ""
@@ -117,7 +116,6 @@ class Summary:
     details: Mapping[str, Any] = field(default_factory=dict)
     finding: str = ""
     caveat: str = ""
-    remarks: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -344,7 +342,6 @@ class RunResult:
     def _caveats(self) -> str:
         """The sentences that qualify an ok verdict."""
         caveats = [
-            self.summary.caveat,
             self.exits,
             *self.unaffected_volumes,
             idle_links.caveat(self.idle_links),
@@ -353,8 +350,8 @@ class RunResult:
             caveats.append(f"The report explains {quantity(count, 'inconclusive result')}")
         if excused := [step.title for step in self.steps if step.excused]:
             caveats.append(f"Not checked here: {', '.join(excused)}")
-        remarks = "".join(f"\n{remark}." for remark in self.summary.remarks)
-        return "".join(f" {caveat}." for caveat in caveats if caveat) + remarks
+        own = f"\n{self.summary.caveat}." if self.summary.caveat else ""
+        return "".join(f" {caveat}." for caveat in caveats if caveat) + own
 
     def to_dict(self) -> dict[str, Any]:
         """Return the contents of `result.json`."""
