@@ -288,7 +288,7 @@ def test_nodes_that_cannot_read_their_real_volumes_fail_and_change_nothing(tmp_p
 
         code, output = check("replicated", edit, tmp_path, *SHORT)
         assert code == 1, output
-        assert re.search(f"FAILED: .* hold now \\({name}_node1, .* identity.key", " ".join(output.split())), (
+        assert re.search(f"FAILED: .* hold now \\({name}_node1, .*identity.key", " ".join(output.split())), (
             output
         )
         assert files_of(compose) == before

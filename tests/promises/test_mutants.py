@@ -43,7 +43,7 @@ def checked(topology: Topology, plan: Plan, out: Path) -> RunResult:
 def test_oneeyed_nodes_are_caught(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     wait_for_links = LailaSession.wait_for_links
 
-    def briefly(session: LailaSession, within: float) -> None:
+    def briefly(session: LailaSession, within: float, *, is_start: bool) -> None:
         wait_until(lambda: session.links.up("node1", "node2"), "the end that lists its peer")
         wait_for_links(session, 1.0)
 

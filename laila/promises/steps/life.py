@@ -19,7 +19,7 @@ from laila.lab.run.plan import Plan
 from laila.lab.run.steps import CheckFailed
 from laila.lab.run.trial_steps import make_fault_context
 from laila.lab.topology import KubernetesSpec
-from laila.promises.nodes import cluster_pool, has_services, has_usable_store
+from laila.promises.nodes import cluster_pool, has_services, has_usable_store, peer_names
 from laila.promises.places import Place
 from laila.promises.session import LailaSession
 from laila.promises.stand_ins import (
@@ -119,6 +119,8 @@ def _live_through(session: LailaSession, when: str, event: Callable[[], str], no
     try:
         if nodes:
             session.each(faults.wait_ready, nodes)
+        if peer_names(session.topology):  # a node may be named after its container
+            session.survey()
         session.wait_for_links(session.thresholds.heal_within)
         deployment.nodes_are_ready(session)
     except (CheckFailed, LabError) as error:
