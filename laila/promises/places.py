@@ -34,6 +34,7 @@ from laila.promises.nodes import (
 from laila.promises.services import credential_file, given_addresses
 from laila.promises.stand_ins import LOCKING, REPLICAS, has_real_volume
 from laila.replication.addresses import DEFAULT_POOL, SCHEME, NodesAddress
+from laila.system.grouping import grouped
 from laila.trust.secret import CREDENTIAL_PREFIXES
 
 LOCKS = "LAILA_LOCKS"
@@ -101,6 +102,7 @@ class Places:
         self._add_nodes()
         for application in self._applications:
             self._add_application(application)
+        self._note_lookalikes()
 
     def __iter__(self) -> Iterator[Place]:
         """Yield each place once. Users may mean the same one for several reasons."""
@@ -175,6 +177,24 @@ class Places:
                     f"the address that {application.title} uses, because no variable has it"
                 )
 
+    def _note_lookalikes(self) -> None:
+        """One program with two stores serves two tenants, or has a mistake. Only its owner knows which."""
+        with_store = (
+            one for one in self._applications if any(one.copies[0].name in names for names in self._stores())
+        )
+        for first, *others in grouped((_program(one), one) for one in with_store).values():
+            for other in others:
+                both = {first.copies[0].name, other.copies[0].name}
+                if not any(both <= names for names in self._stores()):
+                    self.not_covered.append(
+                        f"whether {first.title} and {other.title} should share their data; they run the same "
+                        f"program, but with different values of {STORE}"
+                    )
+
+    def _stores(self) -> Iterator[set[str]]:
+        for place in self._found.values():
+            yield {user.title for user in place.users if user.variable == STORE}
+
     def _credential(self, application: Application) -> str:
         texts = list(application.environment.values())
         if file := credential_file(application):
@@ -248,8 +268,7 @@ class Places:
             # The directory belongs to a store, which overlooks only this name.
             own = f"{path}/.laila-lab-{self._driver.run.run_id}"
             place = Place(title, list(self._users(application, own, variable=variable)), location=location)
-            program = application.image, application.entrypoint, application.command
-            self._add((STORE, path, program), place)
+            self._add((STORE, path, _program(application)), place)
             self._add((STORE, location), place)
 
     def _judge_private_directory(
@@ -283,6 +302,10 @@ class Places:
                 )
                 return True
         return False
+
+
+def _program(application: Application) -> tuple[object, ...]:
+    return application.image, application.entrypoint, application.command
 
 
 def _location(volumes: Mapping[str, PurePosixPath], path: str) -> PurePosixPath | None:

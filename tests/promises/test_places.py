@@ -145,3 +145,12 @@ def test_a_relative_store_is_used_on_its_volume_and_whoever_mounts_that_is_a_sus
     (store,) = (place for place in places if place.title == "LAILA_STORE of web")
     assert [user.address for user in store.users] == ["/srv/data/.laila-lab-7"] * 2
     assert places.mounting(store) == ["web", "janitor"]
+
+
+@pytest.mark.parametrize(("application", "is_named"), [("shop", False), ("shop-b", True)])
+def test_one_program_with_two_stores_is_named(application, is_named):
+    web = service("web", LAILA_STORE="laila://a:7400/cluster/shop")
+    places = places_of(web, service("job", LAILA_STORE=f"laila://b:7400/cluster/{application}"))
+    assert [gap.startswith("whether web and job should share") for gap in places.not_covered] == [
+        True
+    ] * is_named
