@@ -11,6 +11,7 @@ All users of a place must see each other's writes, and exclude each other.
 
 from __future__ import annotations
 
+import itertools
 import posixpath
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
@@ -88,6 +89,7 @@ class Places:
 
     Attributes:
         problems: The mistakes that need no attempt, because an application lacks a mount.
+        doubts: The services that may be copies with a wrong address, and cannot be told from tenants.
         not_covered: The addresses that the lab cannot use, each as the end of a sentence.
     """
 
@@ -98,6 +100,7 @@ class Places:
         self._applications = [one for one in surroundings(self._topology).applications if one.copies]
         self._found: dict[tuple[object, ...], Place] = {}
         self.problems: list[str] = []
+        self.doubts: list[str] = []
         self.not_covered: list[str] = []
         self._add_nodes()
         for application in self._applications:
@@ -182,14 +185,32 @@ class Places:
         with_store = (
             one for one in self._applications if any(one.copies[0].name in names for names in self._stores())
         )
-        for first, *others in grouped((_program(one), one) for one in with_store).values():
-            for other in others:
+        for alike in grouped((_program(one), one) for one in with_store).values():
+            for first, other in itertools.combinations(alike, 2):
                 both = {first.copies[0].name, other.copies[0].name}
-                if not any(both <= names for names in self._stores()):
-                    self.not_covered.append(
-                        f"whether {first.title} and {other.title} should share their data; they run the same "
-                        f"program, but with different values of {STORE}"
+                if any(both <= names for names in self._stores()):
+                    continue
+                pair = f"{first.title} and {other.title}"
+                if self._settings(first) == self._settings(other):
+                    self.doubts.append(
+                        f"{pair} run the same program with the same settings, but do not see each other's data. If "
+                        f"they are copies, give them the same {STORE}. If they are tenants, give each a credential of "
+                        "its own, or a variable with its name"
                     )
+                else:
+                    self.not_covered.append(
+                        f"whether {pair} should share their data; they run the same program, but with different "
+                        f"values of {STORE}"
+                    )
+
+    def _settings(self, application: Application) -> tuple[str, dict[str, str]]:
+        """Return all that tells an application from another with its program, except where it keeps its data."""
+        variables = {
+            name: value
+            for name, value in application.environment.items()
+            if name not in (STORE, LOCKS) and not value.startswith(SCHEME)
+        }
+        return self._credential(application), variables
 
     def _stores(self) -> Iterator[set[str]]:
         for place in self._found.values():

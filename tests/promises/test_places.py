@@ -147,10 +147,22 @@ def test_a_relative_store_is_used_on_its_volume_and_whoever_mounts_that_is_a_sus
     assert places.mounting(store) == ["web", "janitor"]
 
 
-@pytest.mark.parametrize(("application", "is_named"), [("shop", False), ("shop-b", True)])
-def test_one_program_with_two_stores_is_named(application, is_named):
+@pytest.mark.parametrize(
+    ("application", "variables", "is_in_doubt", "is_named"),
+    [
+        ("/shop", {}, False, False),
+        ("/shop-b", {}, True, False),
+        ("", {}, True, False),
+        ("/shop-b", {"LAILA_LOCKS": "laila://a:7400/cluster/shop"}, True, False),
+        ("/shop-b", {"TENANT": "b"}, False, True),
+        ("/shop-b", {"LAILA_SECRET": f"{CREDENTIAL_PREFIXES[0]}other"}, False, True),
+    ],
+)
+def test_one_program_with_two_stores_is_in_doubt_unless_its_settings_differ(
+    application, variables, is_in_doubt, is_named
+):
     web = service("web", LAILA_STORE="laila://a:7400/cluster/shop")
-    places = places_of(web, service("job", LAILA_STORE=f"laila://b:7400/cluster/{application}"))
-    assert [gap.startswith("whether web and job should share") for gap in places.not_covered] == [
-        True
-    ] * is_named
+    places = places_of(web, service("job", LAILA_STORE=f"laila://b:7400/cluster{application}", **variables))
+    assert [doubt.startswith("web and job run the same") for doubt in places.doubts] == [True] * is_in_doubt
+    gaps = [gap.startswith("whether web and job should share") for gap in places.not_covered]
+    assert gaps == [True] * is_named

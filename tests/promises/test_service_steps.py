@@ -6,6 +6,7 @@ import pytest
 
 from laila.lab.drivers.deployment import Crash
 from laila.lab.run.steps import CheckFailed
+from laila.promises.steps.life import needs_real_secret
 from laila.promises.steps.services import AFTERMATH, WATCH, services_kept_running
 
 
@@ -81,3 +82,17 @@ def test_a_failing_command_is_named_but_not_the_progress_of_a_lock(clock):
     session = session_with(clock, [], b"2027-01-08T09:00:00.1Z laila: cannot write /backups\n" + waiting)
     services_kept_running(session)
     assert session.remarks == ["A laila command in job reported a problem: cannot write /backups"]
+
+
+@pytest.mark.parametrize(
+    ("output", "is_excused"),
+    [
+        ("laila.errors.UntrustedSigner: model was signed by 4f2a; trust that key", True),
+        ("KeyError: 'model'; laila.errors.CredentialRevoked: shop was revoked", True),
+        ("laila.errors.UntrustedSigner: skipping it; PermissionError: [Errno 13] /data", False),
+        ("laila.errors.UntrustedSigner: skipping it; laila.errors.AccessDenied: no grant", False),
+        ("chown: cannot access '/data/UntrustedSigner'", False),
+    ],
+)
+def test_only_the_error_that_ends_a_service_excuses_it_on_real_volumes(output, is_excused):
+    assert needs_real_secret(f"shop exited with code 1; its last output: {output}") is is_excused

@@ -29,22 +29,6 @@ class Life(Capability):
     def recreate(self) -> str:
         """Remove all containers, and start new ones on the copy's volumes."""
 
-    def reboot(self) -> str:
-        """Kill all containers, and start them as the engine would. Where pods have no order, `recreate` covers it."""
-        raise NotImplementedError
-
-    def abandoned_data(self) -> str:
-        """Say which data the real nodes would leave behind, because their volumes have other names now, or ""."""
-        return ""
-
-    def real_volumes(self) -> Sequence[str]:
-        """Return the names of the real deployment's volumes on whose files the copy can be started."""
-        return ()
-
-    def start_on_real_volumes(self) -> str:
-        """Like `recreate`, but with the files of `real_volumes`, which stay unchanged. `recreate` undoes it."""
-        raise NotImplementedError
-
     @abc.abstractmethod
     def problem(self) -> str:
         """Wait until everything is up, and return why it is not. A program may exit soon after it counted as up."""
@@ -52,3 +36,25 @@ class Life(Capability):
     @abc.abstractmethod
     def not_covered(self) -> Sequence[str]:
         """Return what the events so far could not show, each as the end of a sentence."""
+
+
+class HostLife(Life):
+    """The life of a deployment on one machine, which reboots, and whose real volumes are within reach."""
+
+    missing = "these nodes do not share a machine that the lab can reboot"
+
+    @abc.abstractmethod
+    def reboot(self) -> str:
+        """Kill all containers, and start them as the engine would."""
+
+    @abc.abstractmethod
+    def abandoned_data(self) -> str:
+        """Say which data the real nodes would leave behind, because their volumes have other names now, or ""."""
+
+    @abc.abstractmethod
+    def real_volumes(self) -> Sequence[str]:
+        """Return the names of the real deployment's volumes on whose files the copy can be started."""
+
+    @abc.abstractmethod
+    def start_on_real_volumes(self) -> str:
+        """Like `recreate`, but with the files of `real_volumes`, which stay unchanged. `recreate` undoes it."""

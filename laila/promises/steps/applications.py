@@ -93,6 +93,8 @@ def places_are_shared(session: LailaSession) -> str:
     if places.problems:
         session.fail(places.problems[0], places.problems[1:], promise=LOCKING)
     session.witness.use()
+    if places.doubts:
+        raise LabError(places.doubts[0])
     session.not_covered += places.not_covered
     shared = [
         f"{place.title} ({', '.join(user.title for user in place.users)})"

@@ -14,11 +14,10 @@ from contextlib import contextmanager
 from functools import partial
 
 from laila.errors import CredentialRevoked, LabError, UntrustedSigner
-from laila.lab.drivers.life import Life
+from laila.lab.drivers.life import HostLife, Life
 from laila.lab.run.plan import Plan
 from laila.lab.run.steps import CheckFailed
 from laila.lab.run.trial_steps import make_fault_context
-from laila.lab.topology import KubernetesSpec
 from laila.promises.nodes import cluster_pool, has_services, has_usable_store, peer_names
 from laila.promises.places import Place
 from laila.promises.session import LailaSession
@@ -31,21 +30,22 @@ from laila.promises.stand_ins import (
 )
 from laila.promises.steps import deployment, services
 
-_NEEDS_REAL_SECRET = re.compile("|".join(error.__name__ for error in (UntrustedSigner, CredentialRevoked)))
-"""What a service prints that reads an artifact at its start, or whose credential the real registry has revoked."""
+_EXCEPTION = re.compile(r"\blaila\.errors\.(\w+):|\b(\w*(?:Error|Exception)):")
+_WITHOUT_REAL_SECRET = (UntrustedSigner.__name__, CredentialRevoked.__name__)
+"""What ends a service that reads an artifact at its start, or whose credential the real registry has revoked."""
 
 
 def outlasts_new_containers(session: LailaSession) -> str:
     """Replace all containers. In between, start on the files of the real volumes, if there are any."""
     life = session.driver.require(Life)
-    has_pods = isinstance(session.topology.source, KubernetesSpec)
-    event = "all pods were replaced" if has_pods else "`docker compose down` and `up`"
+    on_host = life if isinstance(life, HostLife) else None
+    event = "`docker compose down` and `up`" if on_host else "all pods were replaced"
     nodes = session.context.names
-    if problem := life.abandoned_data():
+    if on_host and (problem := on_host.abandoned_data()):
         session.fail(problem)
-    real = ", ".join(life.real_volumes())
+    real = ", ".join(on_host.real_volumes()) if on_host else ""
     with _witnessed(session, event, nodes):
-        is_on_real = bool(real) and _starts_on_real_volumes(session, life, real)
+        is_on_real = bool(real) and _starts_on_real_volumes(session, real)
         up_at = _live_through(session, f"after {event}", life.recreate, nodes)
     services.require_no_crash(session, up_at, f"after {event}")
     session.not_covered += life.not_covered()
@@ -56,8 +56,9 @@ def outlasts_new_containers(session: LailaSession) -> str:
     return _kept(session)
 
 
-def _starts_on_real_volumes(session: LailaSession, life: Life, names: str) -> bool:
+def _starts_on_real_volumes(session: LailaSession, names: str) -> bool:
     """Return whether that was shown. The real data was written under another secret than the copy has."""
+    life = session.driver.require(HostLife)
     session.set_status(f"starting on {names}")
     when = f"on what your volumes hold now ({names})"
     try:
@@ -65,13 +66,20 @@ def _starts_on_real_volumes(session: LailaSession, life: Life, names: str) -> bo
         session.witness.use_real_directories(f" {when}")
         _require_still_up(session, when)
     except CheckFailed as error:
-        if not _NEEDS_REAL_SECRET.search(str(error)):
+        if not needs_real_secret(str(error)):
             raise
         session.not_covered.append(
             f"the start of all services {when}, because one needs the real secret there"
         )
         return False
     return True
+
+
+def needs_real_secret(problem: str) -> bool:
+    """Whether a service has ended for want of the real secret. An error that it has survived excuses nothing."""
+    output = problem.partition("its last output: ")[2]
+    raised = ["".join(names) for names in _EXCEPTION.findall(output)]
+    return bool(raised) and raised[-1] in _WITHOUT_REAL_SECRET
 
 
 def outlasts_restarts(session: LailaSession) -> str:
@@ -95,7 +103,7 @@ def outlasts_restarts(session: LailaSession) -> str:
 
 def outlasts_a_reboot(session: LailaSession) -> str:
     """Kill everything, and start it in an unlucky order."""
-    life = session.driver.require(Life)
+    life = session.driver.require(HostLife)
     nodes = session.context.names
     with _witnessed(session, "a reboot", nodes):
         up_at = _live_through(session, "after a reboot, which ignores `depends_on`", life.reboot, nodes)

@@ -32,7 +32,7 @@ from laila.lab.drivers.docker.containers import output_of
 from laila.lab.drivers.docker.nodes import ContainerDriver
 from laila.lab.drivers.docker.run_engine import LAB_MOUNTS
 from laila.lab.drivers.docker.sdk_output import AttachedSdkOutput
-from laila.lab.drivers.life import Life
+from laila.lab.drivers.life import HostLife, Life
 from laila.lab.drivers.linux import disks
 from laila.lab.drivers.run_registry import Run
 from laila.lab.remote import supervisor
@@ -89,7 +89,8 @@ class ComposeDriver(ContainerDriver):
             self._capabilities[Confinement] = self._project.firewall
             self._capabilities[Inspection] = Inspection(self)
             assert isinstance(self._source, OwnedServices)
-            self._capabilities[Life] = ComposeLife(self._project, self, self._source, self._deployment.twins)
+            life = ComposeLife(self._project, self, self._source, self._deployment.twins)
+            self._capabilities |= {Life: life, HostLife: life}
 
     # -- the run
 

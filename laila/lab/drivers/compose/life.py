@@ -27,7 +27,7 @@ from laila.lab.drivers.compose.real_volumes import RealVolumes
 from laila.lab.drivers.compose.services import service_of
 from laila.lab.drivers.compose.twins import Twins
 from laila.lab.drivers.docker.nodes import ContainerDriver
-from laila.lab.drivers.life import STOP_GRACE, Life
+from laila.lab.drivers.life import STOP_GRACE, HostLife
 from laila.system.grouping import grouped
 from laila.system.runtime.concurrency import in_parallel, wait_until
 
@@ -40,7 +40,7 @@ _AFTER_POWER_CUT = 255
 """The exit code that the engine gives a container which it finds dead at its own start."""
 
 
-class ComposeLife(Life):
+class ComposeLife(HostLife):
     """The events of a project that this run has created and started."""
 
     def __init__(
