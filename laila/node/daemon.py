@@ -32,10 +32,11 @@ from laila.node.logs import LinkLog
 from laila.node.pools import PoolConfig, default_max_bytes, open_pool
 from laila.node.preflight import attribute_errors
 from laila.node.replicas import ServedReplica
+from laila.node.routes import routes
 from laila.node.secrets import NodeSecrets
 from laila.node.server_monitor import SERVER_PROBE_TIMEOUT, ServerMonitor
 from laila.node.spools import add_spools
-from laila.node.status import NodeStatus, routes, write_problem
+from laila.node.status import NodeStatus, write_problem
 from laila.node.stopping import StopGuard
 from laila.peering.policy import Policy
 from laila.pools.pool_registry import ALPHA

@@ -1,4 +1,4 @@
-"""The status of a node: the status document, whether it is ready and why not, the metrics, and the status pages.
+"""The status of a node: the status document, and whether it is ready and why not.
 
 The daemon fills `NodeStatus` during the start. The threads of the status port read it at any time, so each field is
 replaced as a whole and never changed in place. A node is ready when it is usable and its replicas count, so that
@@ -13,30 +13,22 @@ from __future__ import annotations
 import json
 import logging
 import os
-import platform
 import stat
 import time
-from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
-from itertools import accumulate
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from laila.errors import LailaError
-from laila.net.dialer import DialerState
-from laila.net.stats import BOUNDS, Stats
-from laila.node.http import Response, Route
+from laila.node.http import Response
 from laila.pools.base import Pool
-from laila.replication.states import STATES
 from laila.system.files.bounded_calls import BoundedCalls, NoResponse
 from laila.system.files.durable_files import storage_error
 from laila.system.runtime.clock import CachedGauge
 from laila.system.runtime.concurrency import in_parallel
 
 if TYPE_CHECKING:
-    from prometheus_client import Metric
-
     from laila.node.discovery import Discovery
     from laila.node.replicas import ServedReplica
     from laila.node.scaling import Scaler
@@ -45,10 +37,6 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("laila.node")
 
-_PAGE_HEADERS = {
-    "Content-Security-Policy": "default-src 'none'; style-src 'unsafe-inline'; script-src 'unsafe-inline'; "
-    "connect-src 'self'; img-src data:"
-}
 PROBE_TIMEOUT = 2.0
 """Seconds in which a volume must respond. The status port answers within five."""
 MIN_FREE_SPACE = 1 << 20
@@ -265,159 +253,5 @@ class NodeStatus:
         }
 
 
-def routes(state: NodeStatus) -> dict[str, Route]:
-    """The pages of the status port."""
-    page = Path(__file__).with_name("page.html").read_bytes()
-    metrics = Metrics(state)
-    return {
-        "/": Route(lambda: Response(page, "text/html; charset=utf-8", headers=_PAGE_HEADERS)),
-        "/healthz": Route(lambda: Response(b"ok\n")),
-        "/readyz": Route(lambda: _readyz(state), slow=True),
-        "/status.json": Route(lambda: json_response(state.document()), slow=True),
-        "/metrics": Route(lambda: Response(metrics.exposition(), _CONTENT_TYPE), slow=True),
-    }
-
-
-def _readyz(state: NodeStatus) -> Response:
-    reasons = state.reasons()
-    return json_response({"ready": not reasons, "reasons": reasons}, 503 if reasons else 200)
-
-
 def json_response(value: dict[str, Any], status: int = 200) -> Response:
     return Response(json.dumps(value).encode() + b"\n", "application/json", status)
-
-
-# ---- metrics ----
-
-_CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
-
-_LINKS = tuple((state, direction) for state in ("up", "lost") for direction in ("dialed", "accepted"))
-
-# metric -> (its field in each replica of the status document, help)
-_REPLICA = {
-    "rows": ("rows", "Artifacts and entries in the local replica."),
-    "bytes": ("bytes", "Bytes of their values."),
-    "free_bytes": ("free_bytes", "Bytes that the local replica can still store."),
-    "lag": ("lag", "Committed log entries that the local replica lacks."),
-    "missing": ("missing", "Large values of which the local replica has no intact copy."),
-    "quarantined": ("quarantined", "Files and directories in the local quarantine."),
-    "quorum": ("quorum", "1 if the local member knows a leader, otherwise 0."),
-    "leader": ("leader", "1 if the local member is the leader, otherwise 0."),
-    "term": ("term", "Raft term; increases with each election."),
-    "revision": ("revision", "Revision of the local table; increases with each log entry."),
-    "level": ("level", "The store's compatibility level; `laila replicas finish-upgrade` raises it."),
-    "mixed_versions": ("mixed_versions", "1 if the members ran different versions when last seen."),
-    "repairs_total": ("repairs", "Damaged values and tables that were replaced with intact copies."),
-}
-
-
-@dataclass(frozen=True, slots=True, eq=False)
-class Metrics:
-    """The collector of one node's metrics, computed at each scrape from counters that the node keeps anyway.
-
-    Metrics therefore add no overhead to requests. The Prometheus client library is imported at the first scrape. The
-    number of label values is limited: configured peers have their own label, other peers are only counted.
-    """
-
-    state: NodeStatus
-
-    def exposition(self) -> bytes:
-        """All metrics in the Prometheus text format. May wait for the disks of the pools."""
-        from prometheus_client import CollectorRegistry, ProcessCollector, generate_latest
-
-        registry = CollectorRegistry(auto_describe=False)
-        registry.register(self)
-        ProcessCollector(registry=registry)
-        return generate_latest(registry)
-
-    def collect(self) -> Iterator[Metric]:
-        """Compute all metrics. The registry calls this for each scrape."""
-        from prometheus_client.core import InfoMetricFamily
-
-        node = self.state.document()
-        policy = self.state.policy
-        build = {"version": node["version"], "python": platform.python_version()}
-        yield InfoMetricFamily("laila_build", "Versions of laila and Python.", value=build)
-        yield _metric(
-            "start_time_seconds", "Unix time at which this node started.", (), {(): node["started"]}
-        )
-        text = "1 if the node listens, its pools are usable and its replicas count."
-        yield _metric("ready", text, (), {(): node["ready"]})
-        if policy is not None:
-            yield from _links(node["peers"], policy.communication.stats)
-            yield from _requests(policy.communication.stats)
-        pools = {(pool["name"], pool["kind"]): pool for pool in node["pools"]}
-        for name, text, value in (
-            ("usable", "1 if the pool can be used.", lambda pool: pool["error"] is None),
-            ("entries", "Entries in the pool.", lambda pool: pool["count"]),
-            ("bytes", "Bytes of the pool's entries.", lambda pool: pool["bytes"]),
-        ):
-            values = {names: value(pool) for names, pool in pools.items()}
-            yield _metric(f"pool_{name}", text, ("pool", "kind"), values)
-        if node["replicas"]:
-            yield from _replicas(node["replicas"])
-        counts: Counter[tuple[str]] = Counter()
-        for item in node["dialers"]:
-            counts[item["peer"],] += item["state"] == DialerState.UP.value
-        yield _metric("peer_links", "Links that are up to a configured peer.", ("peer",), counts)
-
-
-def _links(links: list[dict[str, Any]], stats: Stats) -> Iterator[Metric]:
-    counts = dict.fromkeys(_LINKS, 0) | Counter((link["state"], link["direction"]) for link in links)
-    yield _metric("links", "Links to peers.", ("state", "direction"), counts)
-    changes = {("opened",): stats.links_opened, ("lost",): stats.links_lost}
-    yield _metric("link_changes_total", "Links that were opened or lost.", ("change",), changes)
-    moved = {
-        ("in",): stats.bytes_in + sum(link["bytes_in"] for link in links),
-        ("out",): stats.bytes_out + sum(link["bytes_out"] for link in links),
-    }
-    yield _metric(
-        "bytes_total", "Bytes transferred over all links, including closed ones.", ("direction",), moved
-    )
-    refused = {(reason,): count for reason, count in dict(stats.refused).items()}
-    yield _metric("refused_handshakes_total", "Handshakes refused, by reason.", ("reason",), refused)
-
-
-def _requests(stats: Stats) -> Iterator[Metric]:
-    from prometheus_client.core import HistogramMetricFamily
-
-    text = "Requests of peers that were answered, by operation and outcome."
-    answered = {("in", *names): count for names, count in dict(stats.requests).items()}
-    yield _metric("requests_total", text, ("direction", "op", "outcome"), answered)
-    errors = {(kind,): count for kind, count in dict(stats.errors).items()}
-    yield _metric("errors_total", "Requests that failed, by kind of error.", ("kind",), errors)
-    latency = HistogramMetricFamily(
-        "laila_request_seconds", "Time to serve a peer's request.", labels=("op",)
-    )
-    for op, buckets in dict(stats.latency).items():
-        bounds = zip((*map(str, BOUNDS), "+Inf"), accumulate(list(buckets)), strict=True)
-        latency.add_metric((op,), list(bounds), stats.seconds[op])
-    yield latency
-
-
-def _replicas(views: list[dict[str, Any]]) -> Iterator[Metric]:
-    for name, (key, text) in _REPLICA.items():
-        yield _metric(f"replica_{name}", text, ("store",), {(view["store"],): view[key] for view in views})
-    ids = {(view["store"], view["id"]): 1 for view in views if view["id"]}
-    yield _metric("replica_info", "The id of the store that the replica belongs to.", ("store", "id"), ids)
-    members = {
-        (view["store"], state): sum(member["state"] == state for member in view["members"])
-        for view in views
-        for state in STATES
-    }
-    yield _metric(
-        "replica_members", "Replicas of the store, as this node sees them.", ("store", "state"), members
-    )
-
-
-def _metric(name: str, text: str, labels: Sequence[str], samples: Mapping[Any, float | None]) -> Metric:
-    """A gauge, or a counter if its name ends with `_total`, with its values by label. None: unknown, no sample."""
-    from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
-
-    kind = CounterMetricFamily if name.endswith("_total") else GaugeMetricFamily
-    family: Any = kind(f"laila_{name}", text, labels=labels)
-    for names, value in samples.items():
-        if value is not None:
-            family.add_metric(names, value)
-    metric: Metric = family
-    return metric

@@ -73,7 +73,7 @@ def metrics(tmp_path_factory: pytest.TempPathFactory) -> dict[str, set[str]]:
 def _series(node: Daemon) -> Iterator[tuple[str, set[str]]]:
     from prometheus_client import CollectorRegistry, ProcessCollector
 
-    from laila.node.status import Metrics
+    from laila.node.metrics import Metrics
 
     process = ProcessCollector(registry=CollectorRegistry())
     for family in (*Metrics(node.state).collect(), *process.collect()):

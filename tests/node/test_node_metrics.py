@@ -8,8 +8,8 @@ import pytest
 
 from laila.node.config import load
 from laila.node.daemon import Daemon
+from laila.node.metrics import Metrics
 from laila.node.secrets import NodeSecrets
-from laila.node.status import Metrics
 from tests.support.running_nodes import Nodes
 from tests.support.waiting import wait_until
 
