@@ -19,6 +19,7 @@ from pathlib import PurePosixPath
 
 from laila.errors import BadConfig
 from laila.lab.drivers.base import Driver
+from laila.lab.drivers.capabilities import SDK_VARIABLE
 from laila.lab.drivers.deployment import Application, Deployment, Entrance, uses_real_storage
 from laila.promises.clients.places import OWN_NODE
 from laila.promises.commands import run_directory
@@ -208,7 +209,7 @@ class Places:
         variables = {
             name: value
             for name, value in application.environment.items()
-            if name not in (STORE, LOCKS) and not value.startswith(SCHEME)
+            if name not in (STORE, LOCKS, SDK_VARIABLE) and not value.startswith(SCHEME)
         }
         return self._credential(application), variables
 
@@ -326,7 +327,7 @@ class Places:
 
 
 def _program(application: Application) -> tuple[object, ...]:
-    return application.image, application.entrypoint, application.command
+    return application.build or application.image, application.entrypoint, application.command
 
 
 def _location(volumes: Mapping[str, PurePosixPath], path: str) -> PurePosixPath | None:

@@ -6,6 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from laila.lab.drivers.capabilities import SDK_VARIABLE
 from laila.lab.drivers.deployment import Application, Copy, Entrance
 from laila.lab.topology import ComposeSpec, NodeSpec, Topology
 from laila.promises.builtin_topologies import deployment
@@ -153,6 +154,7 @@ def test_a_relative_store_is_used_on_its_volume_and_whoever_mounts_that_is_a_sus
         ("/shop", {}, False, False),
         ("/shop-b", {}, True, False),
         ("", {}, True, False),
+        ("/shop-b", {SDK_VARIABLE: "/the/labs/own"}, True, False),
         ("/shop-b", {"LAILA_LOCKS": "laila://a:7400/cluster/shop"}, True, False),
         ("/shop-b", {"TENANT": "b"}, False, True),
         ("/shop-b", {"LAILA_SECRET": f"{CREDENTIAL_PREFIXES[0]}other"}, False, True),
@@ -166,3 +168,10 @@ def test_one_program_with_two_stores_is_in_doubt_unless_its_settings_differ(
     assert [doubt.startswith("web and job run the same") for doubt in places.doubts] == [True] * is_in_doubt
     gaps = [gap.startswith("whether web and job should share") for gap in places.not_covered]
     assert gaps == [True] * is_named
+
+
+@pytest.mark.parametrize(("build", "doubts"), [("./shop", 1), ("./mail", 0)])
+def test_services_with_the_same_build_run_the_same_program(build, doubts):
+    web = replace(service("web", LAILA_STORE="laila://a:7400/cluster/a"), image="p-web", build="./shop")
+    job = replace(service("job", LAILA_STORE="laila://a:7400/cluster/b"), image="p-job", build=build)
+    assert len(places_of(web, job).doubts) == doubts

@@ -126,6 +126,8 @@ class Application:
     """Its containers, of which there are several if it has replicas."""
     working_dir: str = ""
     """Empty if only its image knows it."""
+    build: str = ""
+    """How its image is built, if it is. Two services with the same build get images of different names."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -126,6 +126,7 @@ class ComposeDeployment(Deployment):
                         tuple(reference["source"] for reference in service.get("secrets") or ()),
                         copies=self._copies_of(name),
                         working_dir=container.attrs["Config"].get("WorkingDir") or "/",
+                        build=str(service.get("build") or ""),
                     )
                 )
         return applications
