@@ -217,6 +217,7 @@ def test_a_sound_project_lives_through_all_and_is_told_what_was_not_covered(tmp_
         add_locking_shop(
             table, directory, f"rm -f /mnt/shared/*.part; {ASLEEP}", depends_on={"seed": COMPLETED}
         )
+        table["services"]["shop"]["volumes"].append({"type": "tmpfs", "target": "/scratch"})
         table["services"]["seed"] = {"image": NODE.name, "entrypoint": ["true"], "volumes": ["/cache"]}
         table["services"]["tools"] = {"image": NODE.name, "profiles": ["tools"]}
 

@@ -66,7 +66,7 @@ class Twins:
         rights: dict[str, Any] = {"cap_drop": ["ALL"]}
         if with_volumes:
             rights = {
-                "volumes_from": [model.id],
+                "mounts": _mounts_of(model),
                 "cap_drop": settings.get("CapDrop"),
                 "cap_add": settings.get("CapAdd"),
                 **self._user_of(model),
@@ -120,12 +120,31 @@ class Twins:
 
 def volumes_of(container: Any) -> dict[str, PurePosixPath]:
     """Return the directory of the engine's machine at each mount point of a container, but for the lab's own."""
-    parts = {
-        mount["Target"]: (mount.get("VolumeOptions") or {}).get("Subpath", "")
-        for mount in container.attrs["HostConfig"].get("Mounts") or ()
-    }
+    parts = _subpaths(container)
     return {
         mount["Destination"]: PurePosixPath(mount["Source"], parts.get(mount["Destination"], ""))
         for mount in container.attrs["Mounts"]
         if mount["Type"] in ("volume", "bind") and mount["Destination"] not in (*LAB_MOUNTS, FIREWALL_DIR)
+    }
+
+
+def _mounts_of(container: Any) -> list[dict[str, Any]]:
+    """Return a container's volumes and bind mounts, for another. Docker's `volumes_from` fails on a tmpfs."""
+    parts = _subpaths(container)
+    mounts = []
+    for mount in container.attrs["Mounts"]:
+        point = mount["Destination"]
+        common = {"Type": mount["Type"], "Target": point, "ReadOnly": not mount["RW"]}
+        if mount["Type"] == "bind":
+            mounts.append({**common, "Source": mount["Source"]})
+        elif mount["Type"] == "volume":
+            options = {"NoCopy": True, "Subpath": parts.get(point, "")}
+            mounts.append({**common, "Source": mount["Name"], "VolumeOptions": options})
+    return mounts
+
+
+def _subpaths(container: Any) -> dict[str, str]:
+    return {
+        mount["Target"]: (mount.get("VolumeOptions") or {}).get("Subpath", "")
+        for mount in container.attrs["HostConfig"].get("Mounts") or ()
     }
