@@ -125,6 +125,7 @@ def browser(window: Browser) -> Iterator[Browser]:
     yield window
     window.open("about:blank")
     window.dark(False)
+    window.resize()
     window.errors()
 
 

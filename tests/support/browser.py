@@ -15,6 +15,8 @@ from tests.support.ports import free_port
 from tests.support.running_nodes import environment
 from tests.support.waiting import wait_until
 
+WIDTH = 1180
+HEIGHT = 860
 _PROGRAM = "chromium-headless-shell"
 _FLAGS = (
     "--no-sandbox", "--disable-gpu", "--disable-quic", "--disable-background-networking", "--window-size=1180,860",
@@ -90,6 +92,31 @@ class Browser:
         """The visible text of the first element that matches."""
         found: str = self.run(f"return document.querySelector({json.dumps(selector)}).innerText")
         return found
+
+    def back(self) -> None:
+        """Press the browser's Back button, and wait until that page is loaded."""
+        self._ask("POST", f"{self._session}/back", {})
+        wait_until(lambda: self.run("return document.readyState") == "complete", "the page to be loaded")
+
+    def resize(self, width: int = WIDTH, height: int = HEIGHT) -> None:
+        """Give the page this size in CSS pixels, down to a phone's 320. The fixture `browser` undoes it."""
+        metrics = {"width": width, "height": height, "deviceScaleFactor": 1, "mobile": False}
+        command = {"cmd": "Emulation.setDeviceMetricsOverride", "params": metrics}
+        self._ask("POST", f"{self._session}/goog/cdp/execute", command)
+        self.settle()
+
+    def click_on(self, selector: str) -> None:
+        """Click the first element that matches as a user does, which moves the focus. An `option` is chosen."""
+        self._ask("POST", f"{self._element(selector)}/click", {})
+
+    def type_into(self, selector: str, text: str) -> None:
+        """Focus the first element that matches, and type at the end of its text."""
+        self._ask("POST", f"{self._element(selector)}/value", {"text": text})
+
+    def _element(self, selector: str) -> str:
+        found = self._ask("POST", f"{self._session}/element", {"using": "css selector", "value": selector})
+        (reference,) = found.values()
+        return f"{self._session}/element/{reference}"
 
     def dark(self, on: bool) -> None:
         """Make the page believe that its reader likes it dark, or light."""

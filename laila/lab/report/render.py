@@ -6,20 +6,17 @@ and draw the data from `evidence_page`. Both reports can be regenerated from the
 
 from __future__ import annotations
 
-import base64
-import hashlib
 import html
-import json
 import re
 import time
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
-from importlib import resources
 from typing import Any
 from xml.etree import ElementTree as xml
 
 from laila.lab.report.evidence_page import page_data
 from laila.lab.report.finding import Status
+from laila.lab.report.page_template import assemble_page
 from laila.lab.report.result import RunResult, verdict_label
 from laila.lab.report.run_folder import JUNIT, REPORT, SavedRun
 
@@ -38,7 +35,6 @@ def render(run: SavedRun) -> str:
     """Return the page as a string."""
     result = run.result
     data = page_data(run)
-    page = _page()
     fills = {
         "TITLE": html.escape(f"{result.verdict.value}: laila lab, {result.topology}"),
         "VERDICT": result.verdict.value,
@@ -46,30 +42,8 @@ def render(run: SavedRun) -> str:
         "SENTENCE": html.escape(data["finding"]["sentence"]),
         "PROMISES": _promises(result),
         "PLAIN": _plain(data),
-        "SCRIPTS": " ".join(_hashes(page)),
-        "DATA": json.dumps(data, separators=(",", ":"), default=str).replace("<", "\\u003c"),
     }
-    page = re.sub(r"@@([A-Z]+)@@", lambda mark: fills[mark[1]], page)
-    # A client's strings may contain lone surrogates.
-    return page.encode("utf-8", "backslashreplace").decode("utf-8")
-
-
-def _page() -> str:
-    """The page's template. `<!-- name -->` is replaced by the file with that name in `page/`."""
-    directory = resources.files("laila.lab.report") / "page"
-    page = directory.joinpath("report.html").read_text(encoding="utf-8")
-    return re.sub(
-        r"<!-- ([a-z-]+\.(?:js|css)) -->",
-        lambda mark: directory.joinpath(mark[1]).read_text(encoding="utf-8").strip(),
-        page,
-    )
-
-
-def _hashes(page: str) -> list[str]:
-    """The hashes of the page's scripts, for its content security policy. Scripts in the run's data cannot run."""
-    scripts = re.findall(r"<script>(.*?)</script>", page, re.DOTALL)
-    digests = [hashlib.sha256(script.encode()).digest() for script in scripts]
-    return [f"'sha256-{base64.b64encode(digest).decode()}'" for digest in digests]
+    return assemble_page("report.html", data, fills)
 
 
 def _promises(result: RunResult) -> str:

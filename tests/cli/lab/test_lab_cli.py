@@ -8,7 +8,7 @@ import pytest
 
 from laila.cli.main import main
 from laila.lab.checkers.operations import short
-from laila.lab.report import evidence_page
+from laila.lab.report import operation_columns
 
 
 @pytest.mark.parametrize(
@@ -51,7 +51,7 @@ def test_times_that_are_none_are_refused(
 def test_different_values_look_different() -> None:
     long = [f"replica1/register/0#2.2.{turn}:{'x' * 50}" for turn in range(200)]
     values = [*long, *(f"{'x' * 50}{turn}{'x' * 50}" for turn in range(200)), 1, "1", None, "None", "", " "]
-    for show in (short, evidence_page.format_value):
+    for show in (short, operation_columns.format_value):
         assert len({show(value) for value in values}) == len(values)
         assert max(len(show(value)) for value in values) == 40
     assert short(long[17]).startswith("replica1/register/0#2.2.17:")

@@ -17,7 +17,7 @@ from laila.errors import BadConfig
 from laila.lab.checkers.operations import Op
 from laila.lab.drivers.client_connection import OperationResult
 from laila.lab.history.record import History
-from laila.lab.report import evidence_page
+from laila.lab.report import evidence_page, operation_columns, timeline_data
 from laila.lab.report import render as report
 from laila.lab.report import run_folder as folders
 from laila.lab.report.recheck import recheck
@@ -47,7 +47,7 @@ def test_only_steps_that_were_all_shown_are_ok(
 
 
 def test_a_node_lives_in_spans() -> None:
-    assert evidence_page.uptime("b", EVENTS, 10.0) == [
+    assert timeline_data.uptime("b", EVENTS, 10.0) == [
         {"from": 0.2, "to": 4.0, "ended": "killed"},
         {"from": 6.0, "to": 10.0, "ended": ""},
     ]
@@ -57,15 +57,15 @@ def test_a_node_that_is_reported_to_be_up_again_goes_on() -> None:
     events = [
         {"t": t, "what": what, "text": "", "node": "a"} for t, what in ((1, "up"), (3, "up"), (5, "kill"))
     ]
-    assert evidence_page.uptime("a", events, 10.0) == [{"from": 1, "to": 5, "ended": "killed"}]
+    assert timeline_data.uptime("a", events, 10.0) == [{"from": 1, "to": 5, "ended": "killed"}]
 
 
 def test_who_saw_whom_ends_with_a_loss_or_with_the_own_death() -> None:
-    assert evidence_page.peer_spans("a", "b", EVENTS, 10.0) == [
+    assert timeline_data.peer_spans("a", "b", EVENTS, 10.0) == [
         {"from": 1.0, "to": 4.5, "ended": "lost"},
         {"from": 7.0, "to": 10.0, "ended": ""},
     ]
-    assert evidence_page.peer_spans("b", "a", EVENTS, 10.0) == [
+    assert timeline_data.peer_spans("b", "a", EVENTS, 10.0) == [
         {"from": 1.1, "to": 4.0, "ended": "died"},
         {"from": 7.2, "to": 10.0, "ended": ""},
     ]
@@ -84,7 +84,7 @@ def test_operations_of_checks_are_drawn_where_they_worked(tmp_path: Path) -> Non
         ):
             outcome = OperationResult(began + 1, began + 2, error=error, message="why", executed=executed)
             history.op(op, outcome, client="a", at=at, phase=phase, pool="durable")
-        found = evidence_page.operations(history)
+        found = operation_columns.operations(history)
     assert (found["outcome"], found["seen"]) == ("00121", 5), "what was right to refuse went well"
     assert found["tables"]["node"] == ["b"]
     assert found["tables"]["workload"] == ["memory", "after", "down"]
@@ -103,14 +103,14 @@ def test_columns_tell_every_operation_exactly() -> None:
         Op("b/register/0#2", "b", "read", "k", None, ["v1", 2], 0.5, 0.500001),
         Op("a/register/0", "a", "write", "k", "v2", None, 2.0, math.inf, "unknown", "no answer"),
     ]
-    found = evidence_page.columns(("register", op) for op in ops)
+    found = operation_columns.columns(("register", op) for op in ops)
     assert (found["start"], found["length"], found["outcome"]) == (
         [500000, 500000, 1000000],
         [1, 250000, -1],
         "002",
     )
     kinds = [
-        [found["tables"][name][n] for name, n in zip(evidence_page.TABLES, kind, strict=True)]
+        [found["tables"][name][n] for name, n in zip(operation_columns.TABLES, kind, strict=True)]
         for kind in found["kinds"]
     ]
     assert [kinds[kind] for kind in found["kind"]] == [
@@ -143,7 +143,7 @@ def test_a_hundred_thousand_operations_are_a_page_of_a_few_megabytes(tmp_path: P
         )
         for n in range(100_000)
     ]
-    columns = evidence_page.columns(("register", op) for op in ops)
+    columns = operation_columns.columns(("register", op) for op in ops)
     assert len(json.dumps(columns, separators=(",", ":"))) < 40 * len(ops)
 
 
@@ -166,7 +166,7 @@ def test_faults_are_reported_whoever_did_them() -> None:
         {"t": 6.5, "what": "heal", "text": "isolate@a", "node": "a"},
         {"t": 8.0, "what": "fault", "text": "latency:ms=20", "node": "b"},
     ]
-    first, second, third = evidence_page.faults(recorded, events, 10.0)
+    first, second, third = timeline_data.fault_spans(recorded, events, 10.0)
     assert (first["label"], first["nodes"], first["proof"], first["healing"]) == (
         "pause for=2",
         ["b"],

@@ -57,17 +57,20 @@ def big_and_bad(tmp_path_factory: pytest.TempPathFactory) -> Made:
 def view(window: Browser) -> tuple[float, float, str]:
     """From when to when, and whether operations are drawn one by one (bars) or counted (columns)."""
     window.settle()
-    start, end, mode = window.run("return [timeline.from, timeline.to, timeline.mode]")
-    return start, end, mode
+    start, end, bins = window.run(
+        "return [timeline.view.range.from, timeline.view.range.to, timeline.scene.bins]"
+    )
+    return start, end, "columns" if bins else "bars"
 
 
 def place(window: Browser, node: str, seconds: float, part: str = "life") -> tuple[int, int]:
     """Where the picture is in the window: of a node's lane, at a time."""
-    window.run("document.getElementById('plot').scrollIntoView({block: 'start', behavior: 'instant'})")
+    window.run("timeline.scene.ctx.canvas.scrollIntoView({block: 'start', behavior: 'instant'})")
     window.settle()
     script = (
-        f"const at = geometry.places[{NODES.index(node)}], box = canvas.getBoundingClientRect();"
-        f"return [box.left + xOf({seconds}), box.top + at.{part} + 4]"
+        f"const at = timeline.scene.geometry.places[{NODES.index(node)}];"
+        "const box = timeline.scene.ctx.canvas.getBoundingClientRect();"
+        f"return [box.left + timeline.scene.xOf({seconds}), box.top + at.{part} + 4]"
     )
     x, y = window.run(script)
     return int(x), int(y)
@@ -77,8 +80,8 @@ def colour(window: Browser, node: str, seconds: float, part: str, down: int = 0)
     """What is painted there: red, green, blue."""
     window.settle()
     script = (
-        f"const at = geometry.places[{NODES.index(node)}], pen = canvas.getContext('2d');"
-        f"const x = xOf({seconds}) * ratio, y = (at.{part} + {down}) * ratio;"
+        f"const at = timeline.scene.geometry.places[{NODES.index(node)}], pen = timeline.scene.ctx;"
+        f"const x = timeline.scene.xOf({seconds}), y = (at.{part} + {down});"
         "return Array.from(pen.getImageData(x, y, 1, 1).data).slice(0, 3)"
     )
     found: list[int] = window.run(script)
@@ -126,7 +129,9 @@ def test_what_was_not_checked_is_reported_with_its_reason(window: Browser, tmp_p
 
 def test_each_node_has_a_lane_and_faults_are_shaded_in_theirs(window: Browser, good: Made) -> None:
     window.open(good.page)
-    assert "5 nodes from 0.00 s to 30.0 s" in window.run("return canvas.getAttribute('aria-label')")
+    assert "5 nodes from 0.00 s to 30.0 s" in window.run(
+        "return timeline.scene.ctx.canvas.getAttribute('aria-label')"
+    )
     for node in NODES:
         assert colour(window, node, 15.0, "life", 4) == variable(window, "alive"), node
     calm, broken = (
@@ -143,12 +148,12 @@ def test_a_fault_says_how_it_is_known(window: Browser, good: Made) -> None:
     window.open(good.page)
     window.point(*place(window, "node2", CUT[0] * SECONDS + 1, "top"))
     window.settle()
-    tip = window.text("#tip")
+    tip = window.text(".tip")
     assert tip.startswith("node2: partition\nproof: cut\nhealed: whole\n")
     window.click(*place(window, "node4", 0.65 * SECONDS, "top"))
     window.settle()
-    assert "latency ms=200" in window.text("#picked")
-    assert "proof: 203 ms" in window.text("#picked")
+    assert "latency ms=200" in window.text(".picked")
+    assert "proof: 203 ms" in window.text(".picked")
     table = window.text("#faults")
     assert "partition" in table
     assert "Healed: 1 ms" in table
@@ -164,13 +169,13 @@ def test_wheel_drag_buttons_and_keys_look_closer(window: Browser, good: Made) ->
     assert end - start < SECONDS / 2
     assert start < 15.0 < end, "it zooms to where the mouse is"
 
-    window.run("timeline.all()")
+    window.run("timeline.view.showAll()")
     window.drag(place(window, "node3", 10.0), place(window, "node3", 12.0))
     start, end, mode = view(window)
     assert (start, end) == (pytest.approx(10.0, abs=0.1), pytest.approx(12.0, abs=0.1))
     assert mode == "bars", "so few are drawn one by one"
 
-    window.run("canvas.focus()")
+    window.run("timeline.scene.ctx.canvas.focus()")
     window.press("\ue014")  # right
     moved = view(window)
     assert moved[0] == pytest.approx(start + (end - start) / 10, abs=0.01)
@@ -178,7 +183,7 @@ def test_wheel_drag_buttons_and_keys_look_closer(window: Browser, good: Made) ->
     assert view(window)[1] - view(window)[0] == pytest.approx(2 * (end - start), rel=0.01)
     window.press("0")
     assert view(window)[0] == 0
-    window.run("document.querySelector('#zoom [aria-label=\"zoom in\"]').click()")
+    window.run("document.querySelector('.zoom [aria-label=\"zoom in\"]').click()")
     start, end, _ = view(window)
     assert end - start == pytest.approx((SECONDS + 0.1) / 2, abs=0.2)
 
@@ -197,15 +202,15 @@ def test_an_operation_is_a_bar_in_its_clients_row_and_says_what_it_was(window: B
     window.open(good.page)
     op = max((op for op in good.ops if op.ok and op.op == "write" and op.node == "node3"), key=length)
     middle = (op.start + op.end) / 2
-    window.run(f"timeline.show({op.start - 0.3}, {op.end + 0.3})")
+    window.run(f"timeline.view.show({op.start - 0.3}, {op.end + 0.3})")
     row = int(op.client[-1])
-    script = f"const at = geometry.places[2]; return [at.work + at.row * ({row} + .5) - at.life - 4]"
+    script = f"const at = timeline.scene.geometry.places[2]; return [at.work + at.row * ({row} + .5) - at.life - 4]"
     down = int(window.run(script)[0])
     assert colour(window, "node3", op.end - 0.002, "life", 4 + down) == variable(window, "op")
     x, y = place(window, "node3", middle)
     window.point(x, y + down)
     window.settle()
-    tip = window.text("#tip")
+    tip = window.text(".tip")
     assert tip.startswith(f"{op.client}: write {op.value[:20]}")
     assert f"{op.start:.4f} s to {op.end:.4f} s" in tip
 
@@ -219,12 +224,11 @@ def test_filters_count_what_they_leave(window: Browser, good: Made) -> None:
     ops = good.ops
 
     def choose(name: str, value: str) -> str:
-        window.run(
-            f"const s = document.getElementById('by-{name}'); s.value = {value!r}; s.dispatchEvent(new Event('change'))"
-        )
-        return window.text("#count")
+        window.click_on(f"[name={name}] [value='{value}']")
+        window.settle()
+        return window.text(".count")
 
-    assert window.text("#count") == f"{len(ops):,} operations"
+    assert window.text(".count") == f"{len(ops):,} operations"
     one = [op for op in ops if op.key == "register-1"]
     assert choose("key", "register-1") == f"{len(one):,} of {len(ops):,} operations"
     two = [op for op in one if op.client.partition("#")[0] == "node2/register/0"]
@@ -232,18 +236,19 @@ def test_filters_count_what_they_leave(window: Browser, good: Made) -> None:
     choose("key", "")
     choose("client", "")
     for number, outcome in ((1, FAIL), (2, UNKNOWN)):
-        window.run(f"document.querySelectorAll('#by-outcome button')[{number}].click()")
+        window.run(f"document.querySelectorAll('.outcomes button')[{number}].click()")
         assert any(op.outcome == outcome for op in ops)
     left = [op for op in ops if op.ok]
-    assert window.text("#count") == f"{len(left):,} of {len(ops):,} operations"
+    window.settle()
+    assert window.text(".count") == f"{len(left):,} of {len(ops):,} operations"
     for number in (1, 2):
-        window.run(f"document.querySelectorAll('#by-outcome button')[{number}].click()")
+        window.run(f"document.querySelectorAll('.outcomes button')[{number}].click()")
     window.run(
-        "const s = document.getElementById('by-text'); s.value = 'quorumlost'; s.dispatchEvent(new Event('input'))"
+        "const s = document.querySelector('[name=search]'); s.value = 'quorumlost'; s.dispatchEvent(new Event('input'))"
     )
     found = [op for op in ops if "QuorumLost" in op.error]
     expected = f"{len(found):,} of {len(ops):,} operations"
-    wait_until(lambda: window.text("#count") == expected, f"{expected} to be found")
+    wait_until(lambda: window.text(".count") == expected, f"{expected} to be found")
 
 
 def test_a_filter_takes_operations_out_of_the_picture(window: Browser, good: Made) -> None:
@@ -252,8 +257,8 @@ def test_a_filter_takes_operations_out_of_the_picture(window: Browser, good: Mad
     def painted() -> int:
         blue = variable(window, "op")
         script = (
-            "const at = geometry.places[0], pen = canvas.getContext('2d');"
-            "const d = pen.getImageData(0, at.work * ratio, canvas.width, at.height * ratio).data, want = "
+            "const at = timeline.scene.geometry.places[0], pen = timeline.scene.ctx;"
+            "const d = pen.getImageData(0, at.work, timeline.scene.ctx.canvas.width, at.height).data, want = "
             f"{blue}; let n = 0;"
             "for (let i = 0; i < d.length; i += 4) n += want.every((part, at) => d[i + at] === part);"
             "return n"
@@ -263,7 +268,7 @@ def test_a_filter_takes_operations_out_of_the_picture(window: Browser, good: Mad
         return count
 
     before = painted()
-    window.run("document.querySelectorAll('#by-outcome button')[0].click()")
+    window.run("document.querySelectorAll('.outcomes button')[0].click()")
     assert before > 1000
     assert painted() == 0
 
@@ -313,12 +318,12 @@ def test_the_first_bad_operation_is_explained_and_found_in_the_picture(window: B
     first = min(op.start for op in why.operations)
     assert start < first
     assert end > at.end
-    window.run("timeline.all()")
+    window.run("timeline.view.showAll()")
     window.run(
-        "[...document.querySelectorAll('#zoom button')].find(one => one.textContent.startsWith('First')).click()"
+        "[...document.querySelectorAll('.zoom button')].find(one => one.textContent.startsWith('First')).click()"
     )
     assert view(window)[0] > 0
-    assert why.text in window.text("#picked")
+    assert why.text in window.text(".picked")
     assert window.errors() == []
 
 
@@ -341,25 +346,26 @@ def test_another_failure_is_not_hidden_by_the_finding(window: Browser, bad: Made
 def pixel(window: Browser, seconds: float, y: str) -> list[int]:
     """The colour of the timeline at this time, and at the height that the expression `y` gives."""
     window.settle()
-    data = f"canvas.getContext('2d').getImageData(xOf({seconds}) * ratio, ({y}) * ratio, 1, 1).data"
+    data = f"timeline.scene.ctx.getImageData(timeline.scene.xOf({seconds}), ({y}), 1, 1).data"
     return list(window.run(f"return Array.from({data})")[:3])
 
 
 def tooltip(window: Browser, seconds: float, y: str) -> str:
-    window.run("canvas.scrollIntoView({block: 'start', behavior: 'instant'})")
+    window.run("timeline.scene.ctx.canvas.scrollIntoView({block: 'start', behavior: 'instant'})")
     window.settle()
     at = window.run(
-        f"const box = canvas.getBoundingClientRect(); return [box.left + xOf({seconds}), box.top + {y}]"
+        f"const box = timeline.scene.ctx.canvas.getBoundingClientRect();"
+        f"return [box.left + timeline.scene.xOf({seconds}), box.top + {y}]"
     )
     window.point(*map(int, at))
     window.settle()
-    return window.text("#tip")
+    return window.text(".tip")
 
 
 def test_every_affected_operation_is_marked(window: Browser, tmp_path: Path) -> None:
     window.open(shop(tmp_path))
     assert "50 affected operations, sent between 4.00 and 4.98 s" in window.text("#causes")
-    lost, row = variable(window, "lost"), "geometry.places[0].marks + 4"
+    lost, row = variable(window, "lost"), "timeline.scene.geometry.places[0].marks + 4"
     assert [t for t in (3.9, 4.001, 4.501, 4.981, 5.1) if pixel(window, t, row) == lost] == [
         4.001,
         4.501,
@@ -370,20 +376,23 @@ def test_every_affected_operation_is_marked(window: Browser, tmp_path: Path) -> 
 
 def test_the_tests_process_has_a_lane_with_the_users_operations(window: Browser, tmp_path: Path) -> None:
     window.open(shop(tmp_path))
-    faults = window.run("return lanes.map(one => [one.name, one.faults.length])")
+    faults = window.run("return timeline.scene.lanes.map(one => [one.name, one.faults.length])")
     assert faults == [["test", 1], ["db", 1], ["standby", 0]]
     assert 'test/shop/0 calls place(order=200, item=book) → {"paid":5}' in window.text("#causes")
     assert "test/rules checks charged() (always) → false" in window.text("#causes")
     assert "answered" not in window.text("#causes")
-    window.run("timeline.show(3.95, 4.1)")
-    lines = tooltip(window, 4.01, "geometry.places[0].work + 35").splitlines()
+    window.run("timeline.view.show(3.95, 4.1)")
+    lines = tooltip(window, 4.01, "timeline.scene.geometry.places[0].work + 35").splitlines()
     assert lines[:2] == ["test/shop/0: place(order=200, item=book)", '{"paid":5} (affected operation)']
     assert window.errors() == []
 
 
 def test_a_lane_shows_the_holders_of_a_role(window: Browser, tmp_path: Path) -> None:
     window.open(shop(tmp_path))
-    rows, held = [f"geometry.roles.rows[{n}].top + 1" for n in (0, 1)], variable(window, "role")
+    rows, held = (
+        [f"timeline.scene.geometry.roles.rows[{n}].top + 1" for n in (0, 1)],
+        variable(window, "role"),
+    )
     assert [[t for t in (0.5, 3, 6.5, 8) if pixel(window, t, row) == held] for row in rows] == [
         [3, 6.5],
         [6.5, 8],
@@ -393,7 +402,10 @@ def test_a_lane_shows_the_holders_of_a_role(window: Browser, tmp_path: Path) -> 
 
 def test_latency_and_throughput_count_requests_but_not_rules(window: Browser, tmp_path: Path) -> None:
     window.open(shop(tmp_path))
-    chart, rates = "geometry.charts.latency + 5", "50/s succeeded, 0/s refused, 0/s without a response"
+    chart, rates = (
+        "timeline.scene.geometry.charts.latency + 5",
+        "50/s succeeded, 0/s refused, 0/s without a response",
+    )
     assert tooltip(window, 2.05, chart).splitlines()[1:] == [rates, "median 2 ms, p99 2 ms"]
     assert tooltip(window, 5.05, chart).splitlines()[1:] == [
         rates,
@@ -401,8 +413,8 @@ def test_latency_and_throughput_count_requests_but_not_rules(window: Browser, tm
         "during latency@test/db",
     ]
     assert pixel(window, 2.5, chart) == variable(window, "card") != pixel(window, 5.5, chart)
-    assert pixel(window, 2.05, "geometry.charts.throughput + 30") == variable(window, "op")
-    window.run("document.querySelector('#by-outcome button').click()")
+    assert pixel(window, 2.05, "timeline.scene.geometry.charts.throughput + 30") == variable(window, "op")
+    window.run("document.querySelector('.outcomes button').click()")
     assert "median" not in tooltip(window, 2.05, chart)
 
 
@@ -416,19 +428,21 @@ def test_a_run_without_operations_shows_the_evidence_of_its_steps(
     for step in result.steps:
         assert {page.count(text) for text in (step.detail, *step.evidence)} == {1}
     assert "client operations" not in page
-    assert window.run("return geometry.charts.bottom - geometry.charts.top") == 0
+    assert (
+        window.run("return timeline.scene.geometry.charts.bottom - timeline.scene.geometry.charts.top") == 0
+    )
     assert window.errors() == []
 
 
 def test_keys_go_from_one_operation_to_the_next(window: Browser, good: Made) -> None:
     window.open(good.page)
-    window.run("timeline.show(5, 6); canvas.focus()")
+    window.run("timeline.view.show(5, 6); timeline.scene.ctx.canvas.focus()")
     window.press("n")
     window.settle()
-    first = window.text("#picked")
+    first = window.text(".picked")
     window.press("n")
     window.settle()
-    second = window.text("#picked")
+    second = window.text(".picked")
     expected = [op for op in good.ops if op.start >= 5][:2]
     assert [first.split(":")[0], second.split(":")[0]] == [op.client for op in expected]
 
@@ -449,14 +463,14 @@ def test_a_check_without_a_trial_has_the_same_picture(window: Browser, tmp_path:
             history.op("remember", outcome, client="node2", at="node1", phase="before", pool="durable")
         report.publish(SavedRun(tmp_path, run, history, {}))
     window.open((tmp_path / "report.html").as_uri())
-    assert window.text("#count") == "40 operations"
+    assert window.text(".count") == "40 operations"
     assert window.text("header p") == "kill -9 under load, and heal: a wrong value"
     window.point(*place(window, "node1", 5.0))
     window.settle()
-    assert re.fullmatch(r"node1 was down at (4\.9|5\.0)\d s: killed at 4\.00 s", window.text("#tip"))
+    assert re.fullmatch(r"node1 was down at (4\.9|5\.0)\d s: killed at 4\.00 s", window.text(".tip"))
     window.point(*place(window, "node1", 3.0))
     window.settle()
-    assert window.text("#tip").startswith("a wrong value was read")
+    assert window.text(".tip").startswith("a wrong value was read")
     assert "connected" in window.text("#links")
     assert window.errors() == []
 
@@ -466,15 +480,17 @@ def test_a_hundred_thousand_operations_stay_fluent(window: Browser, big_and_bad:
     """Bounds are generous: a busy machine is no failure, a page that counts in the wrong way is."""
     assert (big_and_bad.path / "report.html").stat().st_size < 60 * len(big_and_bad.ops) + 200_000
     window.open(big_and_bad.page)
-    assert window.text("#count") == f"{len(big_and_bad.ops):,} operations"
+    assert window.text(".count") == f"{len(big_and_bad.ops):,} operations"
     paints = window.run("return performance.getEntriesByType('paint').map(one => one.startTime)")
     assert paints[0] < 60_000, "milliseconds until there is something to see"
     zoom = (
         "const took = [];"
         "for (const share of [1, .5, .2, .1, .05, .02, .01, .001]) {"
-        "  const half = timeline.whole * share / 2, middle = timeline.whole / 2;"
-        "  timeline.from = middle - half; timeline.to = middle + half;"
-        "  const began = performance.now(); draw(); drawOverview(); took.push(performance.now() - began);"
+        "  const half = data.end * share / 2, middle = data.end / 2;"
+        "  timeline.view.show(middle - half, middle + half);"
+        "  const began = performance.now(); "
+        "  drawScene(makeScene(timeline.scene.ctx, {...timeline.scene, view: timeline.view, theme: timeline.scene}));"
+        "  took.push(performance.now() - began);"
         "} return took"
     )
     wait_until(lambda: statistics.median(window.run(zoom)) < 200, "zoom steps of less than 200 ms")
@@ -490,17 +506,17 @@ def test_what_is_wrong_among_many_operations_stands_first_and_is_found(
     assert len(big_and_bad.ops) >= 0.95 * MANY
     window.open(big_and_bad.page)
     assert window.text("h1") == "FAILED"
-    assert window.text("#count") == f"{len(big_and_bad.ops):,} operations"
+    assert window.text(".count") == f"{len(big_and_bad.ops):,} operations"
     paints = window.run("return performance.getEntriesByType('paint').map(one => one.startTime)")
     assert paints[0] < 60_000, "milliseconds until there is something to see"
     rows = window.run("return document.querySelectorAll('#causes .operations .description').length")
     assert rows == len(why.operations)
     assert why.offender.client in window.text("#causes .operations .bad")
-    places = "return ['#causes', '#plot'].map(one => document.querySelector(one).getBoundingClientRect().top)"
+    places = "return ['#causes', '.plot'].map(one => document.querySelector(one).getBoundingClientRect().top)"
     assert sorted(tops := window.run(places)) == tops
     assert view(window) == (0, pytest.approx(LONG + 0.1, abs=0.2), "columns")
     window.run(
-        "[...document.querySelectorAll('#zoom button')].find(one => /First invalid/.test(one.textContent)).click()"
+        "[...document.querySelectorAll('.zoom button')].find(one => /First invalid/.test(one.textContent)).click()"
     )
     start, end, mode = view(window)
     assert (mode, start <= why.offender.start <= why.offender.end <= end) == ("bars", True)

@@ -9,7 +9,7 @@ import pytest
 
 from laila.lab.checkers.operations import Op
 from laila.lab.history.record import History, HistorySummary
-from laila.lab.report import evidence_page
+from laila.lab.report import evidence_page, operation_columns
 from laila.lab.report.result import RunVerdict
 from laila.lab.report.run_folder import SavedRun
 from tests.lab.report.volume_runs import CASE, VERDICT, result
@@ -19,7 +19,7 @@ def test_the_holds_of_locks_are_drawn_between_their_operations(tmp_path: Path) -
     with History(tmp_path / "history.jsonl") as history:
         history.invoke("lock", Op("a/lock/0", "a", "acquire", "one", None, 7, 1.0, 1.5))
         history.invoke("lock", Op("a/lock/0", "a", "release", "one", None, None, 2.0, 2.1))
-        drawn = evidence_page.operations(history)
+        drawn = operation_columns.operations(history)
     assert drawn["tables"]["op"] == ["acquire", "hold", "release"]
     assert drawn["length"] == [500_000, 500_000, 100_000]
     assert drawn["texts"] == ["", "7"]

@@ -30,16 +30,15 @@
     );
   }
 
-  function showButton(from, to) {
-    const pad = Math.max(0.002, (to - from) * 0.25);
-    return makeButton("Show in the timeline", {class: "plain"}, () => timeline.show(from - pad, to + pad, true));
+  function showButton(show) {
+    return makeButton("Show in the timeline", {class: "plain"}, show);
   }
 
   function facts(cause) {
     const totals = (cause === first ? data.affected : []).map((group) => [
       "In all",
       el("b", {class: "affected"}, group.text),
-      showButton(group.ops[0].start, group.ops.at(-1).start),
+      showButton(() => timeline.showAround(group.ops[0].start, group.ops.at(-1).start)),
     ]);
     const log = cause.log.length
       ? el("details", {}, el("summary", {}, cause.log_title), el("pre", {}, cause.log.join("\n")))
@@ -82,13 +81,12 @@
         ),
       );
     }
-    const from = Math.min(...cause.rows.map((row) => row.from));
-    const to = Math.max(...cause.rows.map((row) => row.to ?? row.from));
+    const show = showButton(() => timeline.showCause(cause));
     const scale = at.linear ? "Drawn to scale" : "In chronological order, not to scale";
     return [
       el("p", {}, cause.text + "."),
       list,
-      el("p", {class: "when"}, `Check: ${cause.title}. ${scale}. `, showButton(from, to)),
+      el("p", {class: "when"}, `Check: ${cause.title}. ${scale}. `, show),
       el("dl", {}, ...facts(cause).flatMap(([name, ...parts]) => [el("dt", {}, name), el("dd", {}, ...parts)])),
     ];
   }

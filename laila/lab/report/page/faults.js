@@ -11,7 +11,7 @@
           `System traffic affected: ${fault.traffic.map((one) => `${one.count ? one.count.toLocaleString("en") : "none"} on ${one.link.join("-")}`).join(", ")}`,
         )
       : null;
-  const row = (fault) =>
+  const row = (fault, index) =>
     el(
       "tr",
       {},
@@ -36,11 +36,7 @@
         "td",
         {},
         makeButton("show", {class: "plain", "aria-label": `show ${fault.label} in the timeline`}, () =>
-          timeline.show(
-            fault.from - (fault.healed - fault.from) * 0.4,
-            fault.healed + (fault.healed - fault.from) * 0.4,
-            true,
-          ),
+          timeline.showFault(index),
         ),
       ),
     );

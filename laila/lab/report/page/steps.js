@@ -8,7 +8,7 @@ function describeStep(step, index) {
 }
 
 // Without operations, as in a campaign, the steps tell what happened.
-if (!ops.n) $("faults").before($("all-steps"));
+if (!data.ops.seen) $("faults").before($("all-steps"));
 for (const [index, step] of result.steps.entries())
   $("steps").append(
     el(

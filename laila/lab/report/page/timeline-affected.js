@@ -8,8 +8,9 @@ function countAffected(list) {
   return plural(list.length, sameNoun ? list[0].noun : "affected operation");
 }
 
-function drawAffected(ctx, lane, place) {
-  const shown = lane.affected.filter((op) => timeline.from <= op.start && op.start <= timeline.to);
+function drawAffected(scene, lane, place) {
+  const {ctx, range, colours, xOf} = scene;
+  const shown = lane.affected.filter((op) => range.from <= op.start && op.start <= range.to);
   ctx.fillStyle = colours.lost;
   for (const x of new Set(shown.map((op) => Math.floor(xOf(op.start)))))
     ctx.fillRect(x - 1, place.marks, 3, MARK_ROW - 3);

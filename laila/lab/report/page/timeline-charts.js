@@ -4,32 +4,33 @@
 const CHART_HEIGHT = 72;
 const CHART_GAP = 22;
 const MIN_LATENCY = 1e-6;
-const requests = Uint32Array.from(ops.start.keys()).filter(isRequest);
 
-function layoutCharts(top) {
-  if (!requests.length) return {top, bottom: top};
+function layoutCharts(model, top) {
+  if (!model.requests.length) return {top, bottom: top};
   const throughput = top + 8;
   const latency = throughput + CHART_HEIGHT + CHART_GAP;
   return {top, throughput, latency, bottom: latency + CHART_HEIGHT + 4};
 }
 
 // Divides the visible range into intervals, and measures the requests that began in each.
-function measure() {
-  const count = firstAfter(requests, timeline.to) - firstAfter(requests, timeline.from);
+function measureIntervals(scene) {
+  const {model, ops, range, geometry} = scene;
+  const count = firstAfter(ops, model.requests, range.to) - firstAfter(ops, model.requests, range.from);
   // An interval needs several requests for its rate and its percentiles to mean anything.
-  const min = (timeline.to - timeline.from) / Math.max(4, Math.min(plotWidth() / 5, count / 5));
+  const min = (range.to - range.from) / Math.max(4, Math.min(geometry.plotWidth / 5, count / 5));
   const power = 10 ** Math.floor(Math.log10(min));
   const width = [1, 2, 5, 10].map((n) => n * power).find((n) => n >= min);
   const intervals = [];
-  for (let n = Math.floor(timeline.from / width); n * width < timeline.to; n++)
-    intervals.push(measureInterval(n * width, (n + 1) * width));
+  for (let n = Math.floor(range.from / width); n * width < range.to; n++)
+    intervals.push(measureInterval(scene, n * width, (n + 1) * width));
   return intervals;
 }
 
-function measureInterval(from, to) {
+function measureInterval(scene, from, to) {
+  const {model, ops, matches} = scene;
   const rates = [0, 0, 0];
   const durations = [];
-  for (const i of requests.subarray(firstAfter(requests, from), firstAfter(requests, to))) {
+  for (const i of model.requests.subarray(firstAfter(ops, model.requests, from), firstAfter(ops, model.requests, to))) {
     if (!matches[i]) continue;
     rates[ops.outcome[i]] += ops.weight[ops.outcome[i]] / (to - from);
     if (ops.outcome[i] === OK) durations.push(Math.max(MIN_LATENCY, ops.end[i] - ops.start[i]));
@@ -43,31 +44,32 @@ const threeDigits = (n) => n.toLocaleString("en", {maximumSignificantDigits: 3})
 const formatRate = (rate) => `${threeDigits(rate)}/s`;
 const formatLatency = (t) => (t < 1 ? `${threeDigits(t * 1000)} ms` : `${threeDigits(t)} s`);
 
-function drawCharts(ctx) {
-  if (!requests.length) return;
+function drawCharts(scene) {
+  const {ctx, model, geometry, colours} = scene;
+  if (!model.requests.length) return;
   const place = geometry.charts;
-  timeline.intervals = measure();
   ctx.fillStyle = colours.line;
   ctx.fillRect(0, place.top - PAD / 2 - 2, geometry.width, 1);
-  clipToPlot(ctx);
-  for (const top of [place.throughput, place.latency]) shadeFaults(ctx, top);
-  const rates = drawThroughput(ctx, place.throughput);
-  const latencies = drawLatency(ctx, place.latency);
+  clipToPlot(scene);
+  for (const top of [place.throughput, place.latency]) shadeFaults(scene, top);
+  const rates = drawThroughput(scene, place.throughput);
+  const latencies = drawLatency(scene, place.latency);
   ctx.restore();
-  labelChart(ctx, place.throughput, "throughput", rates, []);
-  labelChart(ctx, place.latency, "latency", latencies, [
+  labelChart(scene, place.throughput, "throughput", rates, []);
+  labelChart(scene, place.latency, "latency", latencies, [
     ["p99", colours.ink],
     ["median", colours.op],
   ]);
 }
 
 // Shades all faults with one path, so that overlapping ones do not get darker.
-function shadeFaults(ctx, top) {
+function shadeFaults(scene, top) {
+  const {ctx, model, colours, xOf} = scene;
   ctx.fillStyle = colours.fault;
   ctx.globalAlpha = 0.13;
   for (const end of ["to", "healed"]) {
     ctx.beginPath();
-    for (const fault of data.faults)
+    for (const fault of model.faults)
       ctx.rect(xOf(fault.from), top, Math.max(2, xOf(fault[end]) - xOf(fault.from)), CHART_HEIGHT);
     ctx.fill();
   }
@@ -75,9 +77,10 @@ function shadeFaults(ctx, top) {
 }
 
 // Stacks the outcomes. Returns the labels for the top and the bottom of the scale.
-function drawThroughput(ctx, top) {
-  const max = Math.max(...timeline.intervals.map(({rates}) => rates[OK] + rates[REFUSED] + rates[OPEN]));
-  for (const {from, to, rates} of timeline.intervals) {
+function drawThroughput(scene, top) {
+  const {ctx, colours, xOf} = scene;
+  const max = Math.max(...scene.intervals.map(({rates}) => rates[OK] + rates[REFUSED] + rates[OPEN]));
+  for (const {from, to, rates} of scene.intervals) {
     let y = top + CHART_HEIGHT;
     [colours.op, colours.refused, colours.open].forEach((colour, outcome) => {
       const height = rates[outcome] ? Math.max(1.5, (CHART_HEIGHT * rates[outcome]) / max) : 0;
@@ -90,15 +93,16 @@ function drawThroughput(ctx, top) {
 }
 
 // Draws latency on a logarithmic scale, with gaps where nothing succeeded. Returns the labels of the scale's ends.
-function drawLatency(ctx, top) {
-  const measured = timeline.intervals.filter((one) => one.median);
+function drawLatency(scene, top) {
+  const {ctx, geometry, colours, xOf} = scene;
+  const measured = scene.intervals.filter((one) => one.median);
   if (!measured.length) return ["", ""];
   const low = Math.floor(Math.log10(Math.min(...measured.map((one) => one.median))));
   const high = Math.floor(Math.log10(Math.max(...measured.map((one) => one.p99)))) + 1;
   const yOf = (t) => top + (CHART_HEIGHT * (high - Math.log10(t))) / (high - low);
   ctx.fillStyle = colours.line;
   for (let power = low; power <= high; power++)
-    ctx.fillRect(geometry.left, Math.round(yOf(10 ** power)), plotWidth(), 1);
+    ctx.fillRect(geometry.left, Math.round(yOf(10 ** power)), geometry.plotWidth, 1);
   for (const [name, colour, width] of [
     ["p99", colours.ink, 1],
     ["median", colours.op, 2],
@@ -116,8 +120,9 @@ function drawLatency(ctx, top) {
   return [formatLatency(10 ** high), formatLatency(10 ** low)];
 }
 
-function labelChart(ctx, top, title, [highest, lowest], series) {
-  const gutter = geometry.left;
+function labelChart(scene, top, title, [highest, lowest], series) {
+  const {ctx, geometry, colours} = scene;
+  const gutter = geometry.narrow ? 0 : geometry.left;
   ctx.textAlign = "left";
   ctx.fillStyle = colours.ink;
   ctx.font = FONT(gutter ? 14 : 11, 650);
@@ -133,18 +138,19 @@ function labelChart(ctx, top, title, [highest, lowest], series) {
   if (gutter) {
     ctx.fillText(highest, gutter - 10, top + 9);
     ctx.fillText(lowest, gutter - 10, top + CHART_HEIGHT);
-  } else if (highest) ctx.fillText(`${lowest} to ${highest}`, plotWidth(), top - 3);
+  } else if (highest) ctx.fillText(`${lowest} to ${highest}`, geometry.width, top - 3);
 }
 
-function chartsAt(t) {
-  const found = timeline.intervals?.find((one) => one.from <= t && t < one.to);
+function chartsAt(scene, t) {
+  const {model} = scene;
+  const found = scene.intervals.find((one) => one.from <= t && t < one.to);
   if (!found) return null;
   const width = found.to - found.from;
   const [ok, refused, open] = found.rates.map(formatRate);
-  const during = data.faults.filter((one) => one.from <= t && t <= one.healed).map((one) => one.spec);
+  const during = model.faults.filter((one) => one.from <= t && t <= one.healed).map((one) => one.spec);
   return {
     lines: [
-      `${formatTick(found.from, width)} to ${formatTick(found.to, width)}`,
+      `${formatTick(scene, found.from, width)} to ${formatTick(scene, found.to, width)}`,
       `${ok} succeeded, ${refused} refused, ${open} without a response`,
       found.median ? `median ${formatLatency(found.median)}, p99 ${formatLatency(found.p99)}` : "",
       during.length ? `during ${during.join(", ")}` : "",

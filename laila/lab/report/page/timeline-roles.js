@@ -3,10 +3,10 @@
 
 const ROLE_ROW = 16;
 
-function layoutRoles(top) {
+function layoutRoles(model, top) {
   const rows = [];
-  let y = top + (data.roles.length ? 6 : 0);
-  for (const role of data.roles) {
+  let y = top + (model.roles.length ? 6 : 0);
+  for (const role of model.roles) {
     role.holders.forEach((holder, index) => {
       rows.push({...holder, role: role.name, first: index === 0, top: y});
       y += ROLE_ROW;
@@ -16,19 +16,19 @@ function layoutRoles(top) {
   return {rows, bottom: y};
 }
 
-function drawRoles(ctx) {
-  const g = geometry;
+function drawRoles(scene) {
+  const {ctx, range, geometry, colours, xOf} = scene;
   ctx.textAlign = "left";
-  for (const row of g.roles.rows) {
-    if (row.first && g.left) {
+  for (const row of geometry.roles.rows) {
+    if (row.first) {
       ctx.fillStyle = colours.role;
-      ctx.font = FONT(14, 650);
-      ctx.fillText(row.role, 0, row.top + 12, g.left - 8);
+      ctx.font = FONT(geometry.narrow ? 12 : 14, 650);
+      ctx.fillText(row.role, 0, row.top + 12, geometry.left - 8);
     }
     ctx.font = FONT(11, 600);
-    for (const span of row.spans.filter((one) => one.to >= timeline.from && one.from <= timeline.to)) {
-      const x = xOf(Math.max(span.from, timeline.from));
-      const width = Math.max(2, xOf(Math.min(span.to, timeline.to)) - x);
+    for (const span of row.spans.filter((one) => one.to >= range.from && one.from <= range.to)) {
+      const x = xOf(Math.max(span.from, range.from));
+      const width = Math.max(2, xOf(Math.min(span.to, range.to)) - x);
       const label = [`${row.node} is ${row.role}`, row.node].find((text) => ctx.measureText(text).width + 8 < width);
       ctx.fillStyle = colours.role;
       ctx.fillRect(x, row.top, width, ROLE_ROW - 2);
@@ -38,7 +38,8 @@ function drawRoles(ctx) {
   }
 }
 
-function roleAt(t, y, near) {
+function roleAt(scene, t, y, near) {
+  const {geometry} = scene;
   const row = geometry.roles.rows.find((one) => one.top <= y && y < one.top + ROLE_ROW);
   const span = row?.spans.find((one) => one.from - near <= t && t <= one.to + near);
   if (!span) return null;

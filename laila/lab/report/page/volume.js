@@ -75,7 +75,7 @@
         table,
         el(
           "div",
-          {class: "legend"},
+          {class: "remark"},
           "Every node saw the modified file before loading it, and loaded the restored file afterwards.",
         ),
       ),
