@@ -99,6 +99,11 @@ def _status_lines(node: dict[str, Any]) -> Iterator[str]:
     yield f"listening on {node['listen']}, advertised as {node['advertise'] or 'nothing'}"
     for reason in node["reasons"]:
         yield f"not ready: {plain(reason)}"
+    # An older node reports neither its health nor its disks.
+    for replica in (replica for replica in node["replicas"] if "health" in replica):
+        yield plain(f"{replica['store']}: {replica['health']['text']}")
+    for disk in node.get("disks", ()):
+        yield f"disk of {plain(disk['path'])}: {size(disk['used'])} of {size(disk['total'])} used"
     rows = [
         [
             p["name"],

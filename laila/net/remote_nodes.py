@@ -39,7 +39,10 @@ class NodeOwner(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class LinkInfo:
-    """The state of the link to one peer. `since` and `last_contact` are Unix times, and `rtt` is in seconds."""
+    """The state of the link to one peer. `rtt` is in seconds.
+
+    `since` is the Unix time at which the link got this `state`, and `last_contact` is a Unix time too.
+    """
 
     peer_id: str
     peer_name: str
@@ -204,13 +207,14 @@ class LinkedNode(RemoteNode):
         """The current state of the link."""
         link = self.last_link
         offset = time.time() - time.monotonic()
+        opened_at = link.since if link is not None else time.monotonic()
         return LinkInfo(
             peer_id=self.global_id,
             peer_name=self.name,
             address=self.address,
             direction="dialed" if link is not None and link.dialed else "accepted",
             state="up" if self.connected else "lost",
-            since=offset + (link.since if link is not None else time.monotonic()),
+            since=offset + (self.lost_at or opened_at),
             last_contact=offset + (link.last_contact if link is not None else 0.0),
             rtt=link.round_trips.last if link is not None else None,
             bytes_in=link.bytes_in if link is not None else 0,

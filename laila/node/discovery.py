@@ -114,13 +114,15 @@ class Discovery:
                 "peer": str(source),
                 "address": str(address),
                 "state": dialer.state.value,
+                "peer_id": dialer.peer_id or None,
                 "last_error": None if dialer.last_error is None else str(dialer.last_error),
             }
             for (source, address), dialer in targets.items()
             if dialer.state is not DialerState.SELF
         ]
         for source, reason in unresolved.items():
-            views.append({"peer": str(source), "address": None, "state": "unresolved", "last_error": reason})
+            unknown = dict.fromkeys(("address", "peer_id"))
+            views.append({"peer": str(source), **unknown, "state": "unresolved", "last_error": reason})
         return views
 
     # the thread

@@ -5,6 +5,9 @@ are limits for connections (when all are in use, the oldest one without a comple
 a request, and for the seconds to send it and to take the answer. Answers that may wait for a disk are `slow`: a thread
 computes them, one at a time per path, for all clients that ask in the meantime. So a hung disk turns `/readyz` into 503
 while `/healthz` still answers.
+
+On loopback, the server answers only to local names. Otherwise a web page could point its own name at 127.0.0.1, and
+have an operator's browser read the status (DNS rebinding).
 """
 
 from __future__ import annotations
@@ -23,11 +26,13 @@ from functools import partial
 from http import HTTPStatus
 
 from laila.net.transport.tcp import bind
+from laila.system.host_port import host_in, is_loopback
 from laila.trust.keyring import Keyring
 
 log = logging.getLogger("laila.node.http")
 
 _REQUEST_LINE = re.compile(rb"([A-Z]{1,16}) ([!-~]{1,2048}) HTTP/1\.[01]")
+_HOST = re.compile(rb"\r\nHost:([^\r]*)", re.IGNORECASE)
 _AUTHORIZATION = re.compile(rb"\r\nAuthorization: *Laila ([0-9a-f.]+)\r\n", re.IGNORECASE)
 
 
@@ -86,6 +91,8 @@ class HttpServer:
         self._limits = limits or HttpLimits()
         self._listener = bind(host, port)
         self.address: tuple[str, int] = self._listener.getsockname()[:2]
+        self._is_on_loopback = is_loopback(self.address[0])
+        self._own_names = {host.lower(), socket.gethostname().lower()}
         self._clients: dict[asyncio.Task[None], _Client] = {}  # the oldest first
         self._running: dict[str, tuple[threading.Thread, asyncio.Future[Response]]] = {}  # slow answers
         self._refusing = False
@@ -170,6 +177,10 @@ class HttpServer:
         match = _REQUEST_LINE.fullmatch(head.partition(b"\r\n")[0])
         if not match:
             return _text(400, "not a valid HTTP/1 request")
+        if self._is_on_loopback and not self._names_this_machine(head):
+            return _text(
+                421, "this port listens on loopback, and answers only to local names such as localhost"
+            )
         method = match[1].decode()
         path = match[2].decode().partition("?")[0]
         client.head_only = method == "HEAD"
@@ -189,6 +200,11 @@ class HttpServer:
             return _safe_response(path, route)
         client.state = "waiting"
         return await self._computed(path, route)
+
+    def _names_this_machine(self, head: bytes) -> bool:
+        """A request without `Host` is no browser's."""
+        hosts = (host_in(value.decode("latin-1").strip().lower()) for value in _HOST.findall(head))
+        return all(host in self._own_names or is_loopback(host) for host in hosts)
 
     def _is_authorized(self, head: bytes, keyring: Keyring) -> bool:
         """Whether a request proves a secret. During a rotation, both sides have several."""

@@ -21,11 +21,12 @@ from typing import TYPE_CHECKING, Any
 
 from laila.errors import BadConfig, LailaError, UnknownService
 from laila.net.callers import REPLICA_SERVICE
+from laila.node import health
 from laila.node.pools import PoolConfig
 from laila.node.settings import checked_name, distinct, kind_of, named, path
 from laila.replication import timeouts
 from laila.replication.addresses import OWN, node_address
-from laila.replication.states import BEHIND, BLANK, OK, REBUILDING, UNREACHABLE
+from laila.replication.states import BEHIND, BLANK, OK, REBUILDING, UNKNOWN, UNREACHABLE
 from laila.system.host_port import ListenAddress
 from laila.trust.keyring import Keyring
 
@@ -37,6 +38,8 @@ log = logging.getLogger("laila.node.replicas")
 
 SCRUB_RATE = 16 << 20
 """The bytes per second that the weekly scrub reads."""
+LEADER_TIMEOUT = 0.5
+"""Seconds for which a follower's status waits for what the leader knows about the other members."""
 _SHOWN = (
     "term",
     "revision",
@@ -130,7 +133,7 @@ class ServedReplica:
         self.initial_members: Callable[[], Sequence[ListenAddress]] | None = None
         self._blank_reason = self.service.creation_refusal
         self._listening_since = math.inf
-        self._versions: dict[str, str] = {}
+        self._name = policy.name
         self._stopped = threading.Event()
 
     def maintain(self, discovery: Discovery) -> None:
@@ -181,6 +184,10 @@ class ServedReplica:
 
     def view(self) -> dict[str, Any]:
         """Return what `/status.json` shows of this replica. None means unknown."""
+        view = self._facts()
+        return view | {"health": health.of_store(view)}
+
+    def _facts(self) -> dict[str, Any]:
         view: dict[str, Any] = {
             "store": self.name,
             "where": str(self.path),
@@ -197,9 +204,14 @@ class ServedReplica:
                 "quorum": None,
                 "members": [],
             }
-        members = [_member_view(status, *member) for member in status["members"]]
+        of_leader = self._status_of_leader(status)
+        members = [_member_view(status, of_leader, *member) for member in status["members"]]
         for member in members:
-            member["version"] = status["software"] if member["here"] else self._version_at(member["where"])
+            if member["here"]:
+                member |= {"name": self._name, "version": status["software"]}
+            else:  # one that is down keeps its name, and does not count as upgraded
+                hello = self.service.links.last_hello(member["where"])
+                member |= {"name": hello and hello.name, "version": hello and hello.software}
         return view | {
             **{name: status[name] for name in _SHOWN},
             "id": status["store"] or None,
@@ -211,13 +223,20 @@ class ServedReplica:
             "members": members,
         }
 
-    def _version_at(self, address: str) -> str | None:
-        """Return the version in another member's last hello, so that one that is down does not count as upgraded."""
-        with contextlib.suppress(LailaError):
-            link = self.service.links.peer(address, is_urgent=False).link
-            if link and link.peer:
-                self._versions[address] = link.peer.software
-        return self._versions.get(address)
+    def _status_of_leader(self, status: dict[str, Any]) -> dict[str, Any] | None:
+        """Return the status of the leader that this member follows, or None if it has none to ask."""
+        from laila.replication.protocol import ANY, GetStatus
+
+        if status["leader"] == status["id"]:
+            return status
+        addresses = [address for id, address, _ in status["members"] if id == status["leader"]]
+        if not addresses or not status["hears_leader"]:
+            return None
+        try:
+            answer: dict[str, Any] = self.service.links.call(addresses[0], GetStatus(ANY), LEADER_TIMEOUT)
+        except LailaError:
+            return None
+        return answer if answer["leader"] == answer["id"] == status["leader"] else None
 
     def hand_over(self) -> None:
         """If this member leads, let another one take over, so that writes do not wait for an election."""
@@ -310,20 +329,28 @@ class ServedReplica:
             stamp.touch()
 
 
-def _member_view(status: dict[str, Any], id: str, address: str, voter: bool) -> dict[str, Any]:
+def _member_view(
+    status: dict[str, Any], of_leader: dict[str, Any] | None, id: str, address: str, voter: bool
+) -> dict[str, Any]:
     """Describe a member as this node sees it. Only the leader knows how far the others are behind."""
-    follower = status["followers"].get(id, {})
+    follower = {} if of_leader is None else of_leader["followers"].get(id, {})
     lag = follower.get("lag")
     error = follower.get("problem") or status["cannot_reach"].get(address)
-    if error:
+    if id == status["id"]:
+        state = BEHIND if status["state"] == OK and follower.get("behind") else status["state"]
+        lag = status["lag"]
+        error = status["reason"]
+    elif of_leader is not None and id == of_leader["id"]:
+        state = of_leader["state"]
+        lag = 0
+        error = of_leader["reason"]
+    elif error:
         state = UNREACHABLE
     elif not voter:
         state = REBUILDING
+    elif not follower:
+        state = UNKNOWN
     else:
-        state = BEHIND if follower.get("behind") else OK
-    if id == status["id"]:
-        state = status["state"]
-        lag = status["lag"]
-        error = status["reason"]
+        state = BEHIND if follower["behind"] else OK
     flags = {"here": id == status["id"], "leader": id == status["leader"], "voter": voter}
     return {"id": id, "where": address, **flags, "state": state, "lag": lag, "error": error or None}

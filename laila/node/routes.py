@@ -2,28 +2,38 @@
 
 from __future__ import annotations
 
+import functools
 from pathlib import Path
 
+from laila.node.contents import PoolContents
 from laila.node.http import Response, Route
 from laila.node.metrics import CONTENT_TYPE, Metrics
 from laila.node.status import NodeStatus, json_response
 
-_PAGE_HEADERS = {
-    "Content-Security-Policy": "default-src 'none'; style-src 'unsafe-inline'; script-src 'unsafe-inline'; "
-    "connect-src 'self'; img-src data:"
-}
-
 
 def routes(state: NodeStatus) -> dict[str, Route]:
-    page = Path(__file__).with_name("page.html").read_bytes()
     metrics = Metrics(state)
+    contents = PoolContents()
+
+    def count() -> Response:
+        return json_response(contents.of(state.policy.memory.pools) if state.policy is not None else {})
+
     return {
-        "/": Route(lambda: Response(page, "text/html; charset=utf-8", headers=_PAGE_HEADERS)),
+        "/": Route(_page),
         "/healthz": Route(lambda: Response(b"ok\n")),
         "/readyz": Route(lambda: _readyz(state), slow=True),
         "/status.json": Route(lambda: json_response(state.document()), slow=True),
+        "/contents.json": Route(count, slow=True),
         "/metrics": Route(lambda: Response(metrics.exposition(), CONTENT_TYPE), slow=True),
     }
+
+
+@functools.cache
+def _page() -> Response:
+    from laila.system.display.pages import assemble_page  # few nodes are ever asked for it
+
+    page = assemble_page(Path(__file__).with_name("page") / "node.html", {})
+    return Response(page.encode(), "text/html; charset=utf-8")
 
 
 def _readyz(state: NodeStatus) -> Response:

@@ -15,12 +15,13 @@ import logging
 import os
 import stat
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from laila.errors import LailaError
+from laila.node import health
 from laila.node.http import Response
 from laila.pools.base import Pool
 from laila.system.files.bounded_calls import BoundedCalls, NoResponse
@@ -59,9 +60,9 @@ def pool_usage(
     Nor is a pool that may block while a volume is `silent`. A pool in a server has a `monitor` that does both.
     """
     usage = {"name": name, "kind": pool.kind, "durable": pool.capabilities.durable}
-    usage |= dict.fromkeys(("count", "bytes", "error"))
+    usage |= dict.fromkeys(("count", "bytes", "error", "replica"))
     if served is not None:
-        return usage | {"error": served.unavailable_reason()}
+        return usage | {"error": served.unavailable_reason(), "replica": served.name}
     if monitor is not None:
         usage["error"] = monitor.problem()
         if usage["error"] is None:
@@ -135,6 +136,17 @@ def write_problem(volume: Path) -> str:
     return f"the volume {volume} cannot be written: {reason}"
 
 
+def _disks(spaces: Mapping[Path, tuple[int, os.statvfs_result]]) -> list[dict[str, Any]]:
+    """Describe each device once, by the first of its directories. What only root may use counts as used."""
+    disks: dict[int, dict[str, Any]] = {}
+    for directory, (device, space) in sorted(spaces.items()):
+        total = space.f_blocks * space.f_frsize
+        used = total - space.f_bavail * space.f_frsize
+        if total:  # some FUSE file systems report no size
+            disks.setdefault(device, {"path": str(directory), "used": used, "total": total})
+    return list(disks.values())
+
+
 @dataclass(slots=True)
 class NodeStatus:
     """The state of a node. `phase` is "starting", "ready" or "draining"."""
@@ -165,6 +177,8 @@ class NodeStatus:
     """The offered volumes to which the node need not be able to write."""
     _probes: dict[Path, BoundedCalls] = field(default_factory=dict)
     _logged_reasons: tuple[str, ...] = ()
+    _disks: Sequence[dict[str, Any]] = ()
+    """The space on each file system that has responded to the last probe."""
 
     def reasons(self) -> list[str]:
         """The reasons why this node is not ready; empty when it is. May wait for the disks of its pools."""
@@ -173,9 +187,11 @@ class NodeStatus:
     def _probe_volumes(self) -> tuple[list[str], list[str]]:
         """Return messages for the directories that do not respond in time, and for the unwritable shared volumes."""
         unwritable = []
+        spaces: dict[Path, tuple[int, os.statvfs_result]] = {}
 
         def examine(directory: Path) -> str:
-            os.statvfs(directory)  # no client answers this from its cache
+            space = os.statvfs(directory)  # no client answers this from its cache
+            spaces[directory] = directory.stat().st_dev, space
             must_write = directory in self.volumes and directory not in self.read_only_volumes
             return write_problem(directory) if must_write else ""
 
@@ -191,6 +207,7 @@ class NodeStatus:
             return ""
 
         silent = list(filter(None, in_parallel(probe, {*self.directories, *self.volumes}).values()))
+        self._disks = _disks(spaces.copy())
         return silent, unwritable
 
     def _reasons(self, silent: list[str], unwritable: list[str]) -> list[str]:
@@ -224,6 +241,8 @@ class NodeStatus:
         silent, unwritable = self._probe_volumes()
         reasons = self._reasons(silent, unwritable)
         pools = {} if policy is None else policy.memory.pools
+        replicas = [served.view() for served in self.replicas]
+        dialers = [] if self.discovery is None else self.discovery.view()
         return {
             "name": self.name,
             "id": None if policy is None else policy.global_id,
@@ -231,6 +250,7 @@ class NodeStatus:
             "state": self.phase,
             "ready": not reasons,
             "reasons": reasons,
+            "health": health.of_node(self.phase, reasons, replicas, dialers),
             "now": time.time(),
             "started": self.started,
             "listen": self.listen,
@@ -247,9 +267,10 @@ class NodeStatus:
                 )
                 for name, pool in pools.items()
             ],
-            "replicas": [served.view() for served in self.replicas],
+            "disks": self._disks,
+            "replicas": replicas,
             "peers": [] if policy is None else [link.as_dict() for link in policy.communication.links()],
-            "dialers": [] if self.discovery is None else self.discovery.view(),
+            "dialers": dialers,
         }
 
 

@@ -11,4 +11,6 @@ REMOVED = "removed"
 UNREACHABLE = "unreachable"
 FOREIGN = "foreign"
 """The replica belongs to another store."""
-STATES = (OK, BEHIND, REBUILDING, BLANK, NO_QUORUM, REMOVED, UNREACHABLE, FOREIGN)
+UNKNOWN = "unknown"
+"""Only the leader knows how another member is, and it has not said."""
+STATES = (OK, BEHIND, REBUILDING, BLANK, NO_QUORUM, REMOVED, UNREACHABLE, FOREIGN, UNKNOWN)

@@ -36,6 +36,23 @@ def format_address(host: str, port: int) -> str:
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
+def is_loopback(host: str) -> bool:
+    """Whether a name or an IP address means this machine wherever it is used, without a name server's say."""
+    import ipaddress  # most commands do without it
+
+    try:
+        return ipaddress.ip_address(host).is_loopback
+    except ValueError:
+        return host.lower().removesuffix(".").rpartition(".")[2] == "localhost"
+
+
+def host_in(header: str) -> str:
+    """Return the host in the value of HTTP's `Host`, whose port is optional."""
+    if header.startswith("["):
+        return header[1:].partition("]")[0]
+    return header.partition(":")[0]
+
+
 @dataclass(frozen=True)
 class ListenAddress:
     """A host and a port; port 0 lets the system choose. `str(address)` is in the form that `parse` accepts."""

@@ -87,7 +87,7 @@ def ask(server: HttpServer, path: str = "/healthz", timeout: float = 30.0) -> tu
 
 def test_get_gives_body_and_head_does_not(server: HttpServer) -> None:
     """GET and HEAD answer with the same headers."""
-    got = exchange(server, b"GET /healthz?x=1 HTTP/1.1\r\nHost: a\r\n\r\n")
+    got = exchange(server, b"GET /healthz?x=1 HTTP/1.1\r\nHost: localhost\r\n\r\n")
     head = exchange(server, b"HEAD /healthz HTTP/1.0\r\n\r\n")
     assert got == head + b"ok"
     assert got.startswith(b"HTTP/1.1 200 OK\r\n")
@@ -261,3 +261,30 @@ def test_a_port_that_cannot_accept_says_so_once(server: HttpServer, caplog: pyte
         sock.settimeout(30)
         assert sock.recv(4096).startswith(b"HTTP/1.1 200")
     assert [record.message for record in caplog.records] == ["the status port cannot accept"]
+
+
+@pytest.mark.parametrize(
+    ("host", "status"),
+    [
+        *(
+            (host, 200)
+            for host in ("localhost", "LOCALHOST:7480", "127.0.0.1:1", "[::1]:7480", "n1.localhost")
+        ),
+        (socket.gethostname(), 200),
+        *(
+            (host, 421)
+            for host in ("shop.example", "localhost.example:7480", "127.0.0.1.example", "10.0.0.7")
+        ),
+    ],
+)
+def test_on_loopback_only_local_names_are_answered(server, host, status):
+    answer = exchange(server, f"GET /healthz HTTP/1.1\r\nhost: {host}\r\n\r\n".encode())
+    assert int(answer.split()[1]) == status
+
+
+def test_on_every_interface_any_name_is_answered():
+    server = HttpServer("0.0.0.0", 0, {"/": Route(lambda: Response(b"ok"))})  # noqa: S104
+    try:
+        assert exchange(server, b"GET / HTTP/1.1\r\nHost: laila-0.laila\r\n\r\n").endswith(b"ok")
+    finally:
+        server.close()

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import re
+import signal
+import time
 from pathlib import Path
 
 import pytest
@@ -13,6 +16,10 @@ from tests.support.running_nodes import Nodes
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.real
+
+DOT_COLOURS = (
+    "return [...document.querySelectorAll('.dot')].map((dot) => getComputedStyle(dot).backgroundColor)"
+)
 
 
 def colour(browser: Browser, selector: str, name: str = "backgroundColor") -> str:
@@ -29,29 +36,29 @@ def test_page_shows_the_node_and_follows_it(nodes: Nodes, browser: Browser, tmp_
     )
     node.start().ready()
     browser.open(f"http://127.0.0.1:{node.status_port}/")
-    wait_until(lambda: browser.text("#state") == "ready", "the state")
+    wait_until(lambda: browser.text("#state") == "degraded", "the state, with a peer missing")
     assert browser.text("h1") == "n1"
     assert browser.run("return document.title") == "n1 · laila"
     assert node.address in browser.text("#facts")
     assert browser.text("#links") == "No peers yet."
     assert other.address in browser.text("#dialers")
-    assert browser.run("return document.getElementById('replicated').style.display") == "none"
+    assert browser.run("return document.getElementById('replicated').hidden")
+    assert re.search(r"Disk of .*\n[\d.]+ .iB of [\d.]+ .iB used \(\d+ %\)", browser.text("#facts"))
     assert node.status()["replicas"] == []
     assert b"\nlaila_replica_" not in node.get("/metrics").body
-    good = colour(browser, "#dot")
 
     other.start().ready()
     wait_until(lambda: "n2" in browser.text("#links"), "the link, without a reload")
-    assert "→ dialed" in browser.text("#links")
-    wait_until(
-        lambda: browser.run("return document.getElementById('dialing').style.display") == "none", "no dialing"
-    )
+    assert "dialed" in browser.text("#links")
+    wait_until(lambda: browser.text("#state") == "ready", "no dialing")
+    assert browser.run("return document.getElementById('dialing').hidden")
+    good = colour(browser, "#state .dot")
 
     with DefaultPolicy(name=evil) as client:
         peer = client.peers[client.communication.add_tcpip_peer("127.0.0.1", node.port, nodes.secret)]
         peer.memorize(entries=[constant(n) for n in range(1234)], pool_nickname="kept").wait(60)
         wait_until(lambda: evil in browser.text("#links"), "the client's own name, as text")
-        assert "← accepted" in browser.text("#links")
+        assert "accepted" in browser.text("#links")
         wait_until(lambda: "1,234" in browser.text("#pools"), "the entries")
         assert browser.run("return document.querySelectorAll('#links b').length") == 0
         light, ground = browser.screenshot(tmp_path / "light.png"), colour(browser, "body")
@@ -63,12 +70,23 @@ def test_page_shows_the_node_and_follows_it(nodes: Nodes, browser: Browser, tmp_
         browser.dark(False)
     assert browser.errors() == []
 
+    killed_at = time.time()
     other.kill()
     wait_until(lambda: "lost" in browser.text("#links"), "the loss")
-    node.kill()
+    assert node.links("lost")["n2"]["since"] > killed_at - 0.01
+    wait_until(lambda: "n2" in browser.text("#dialers"), "the same name")
+    wait_until(lambda: "refused" in browser.text("#dialers"), "the error")
+    browser.run("getSelection().selectAllChildren(document.querySelector('#dialers td:last-child'))")
+    links = browser.text("#links")
+    wait_until(lambda: browser.text("#links") != links, "a refresh")
+    assert "refused" in browser.run("return getSelection().toString()")
+
+    node.signal(signal.SIGSTOP)
     wait_until(lambda: browser.text("#state") == "no answer", "the staleness")
-    assert "This node does not answer; this page is " in browser.text("#stale")
-    assert colour(browser, "#dot") != good
+    assert browser.text("#stale").startswith("This node does not answer. It may be frozen")
+    assert good not in browser.run(DOT_COLOURS)
+    node.kill()
+    wait_until(lambda: browser.text("#stale").startswith("This node cannot be reached."), "the other cause")
     node.start().ready()
-    wait_until(lambda: browser.text("#state") == "ready", "the node again")
+    wait_until(lambda: browser.text("#state") == "degraded", "the node again")
     assert browser.text("#stale") == ""

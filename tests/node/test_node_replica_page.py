@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import re
+import signal
 
 import pytest
 
-from tests.node.replicated_nodes import leader_first, open_store, places, replica_of, run, text
+from laila.node.replicas import _member_view
+from tests.node.replicated_nodes import connect, leader_first, open_store, places, replica_of, run, text
 from tests.support.browser import Browser
 from tests.support.running_nodes import Nodes, Running
 from tests.support.waiting import wait_until
@@ -20,29 +22,82 @@ def metrics(node: Running) -> dict[str, float]:
     return {f"{name} {label}".strip(): float(value) for name, label, value in found}
 
 
-def test_the_page_shows_the_leader_and_lost_members(cluster: list[Running], browser: Browser) -> None:
-    def wait_for(words: str) -> None:
-        wait_until(lambda: words in browser.text("#replicas"), f"{words!r} on the page")
+GREEN_DOTS = """
+const probe = document.body.appendChild(document.createElement("i"));
+probe.style.color = "var(--ok)";
+const green = getComputedStyle(probe).color;
+probe.remove();
+return [...document.querySelectorAll(".dot")].filter((dot) => getComputedStyle(dot).backgroundColor === green).length;
+"""
 
-    def row(node: Running) -> str:
+
+def test_the_page_never_looks_better_than_the_store(nodes, cluster, browser, tmp_path):
+    def wait_for(words, selector="#replicas"):
+        wait_until(lambda: words in browser.text(selector), f"{words!r} on the page")
+
+    def row(node):
         rows = browser.run("return [...document.querySelectorAll('#replicas tr')].map(row => row.innerText)")
         return next(line for line in rows if node.address in line)
 
     leader, second, third = leader_first(cluster)
-    browser.open(f"http://127.0.0.1:{leader.status_port}/")
-    wait_for("this node leads")
-    assert all(place in browser.text("#replicas") for place in places(cluster))
+    with connect(nodes, leader.address, "shop") as shop, shop.lock("report"), shop.agent("ann") as ann:
+        ann.run(str, ["one", "two"])
+        browser.open(f"http://127.0.0.1:{second.status_port}/")
+        wait_for("\t1\t1\t2", "#pools")
+    wait_for("working; it survives 1 failure")
+    assert [row(node).split()[0] for node in cluster] == ["n0", "n1", "n2"]
     assert [("this node" in row(node), "leader" in row(node)) for node in (leader, second)] == [
-        (True, True),
-        (False, False),
+        (False, True),
+        (True, False),
     ]
+    assert browser.run(GREEN_DOTS) > 5
+    browser.screenshot(tmp_path / "well.png")
 
-    second.kill()
     third.kill()
+    wait_for("still working; one more failure stops it")
+    assert browser.text("#state") == "degraded"
+    assert row(third).startswith(third.name)
+    assert browser.run("return document.querySelector('#pools .dot').className") == "dot warn"
+    browser.screenshot(tmp_path / "degraded.png")
+
+    browser.resize(320, 700)
+    browser.dark(True)
+    cells = "[...document.querySelectorAll('td')].map((cell) => cell.getBoundingClientRect().right)"
+    assert browser.run(f"return Math.max(document.documentElement.scrollWidth, ...{cells}) <= innerWidth")
+    browser.screenshot(tmp_path / "phone.png")
+    browser.run("scrollTo(0, 400)")
+    links = browser.text("#links")
+    wait_until(lambda: browser.text("#links") != links, "a refresh")
+    assert browser.run("return scrollY") > 300
+    browser.resize()
+
+    leader.kill()
     wait_for("no quorum: reads and writes fail")
-    assert browser.run("return document.querySelectorAll('#replicas tbody .dot.bad').length") >= 2
-    assert browser.run("return document.documentElement.scrollWidth <= innerWidth")
+    assert (browser.text("#state"), browser.run(GREEN_DOTS)) == ("no quorum", 0)
+    browser.screenshot(tmp_path / "lost.png")
     assert browser.errors() == []
+
+
+@pytest.mark.parametrize("has_answer", [True, False])
+def test_a_follower_shows_another_one_as_the_leader_sees_it(has_answer):
+    own = {"id": "b", "leader": "a", "cannot_reach": {}}
+    of_leader = {"id": "a", "followers": {"c": {"lag": 300, "problem": "", "behind": True}}}
+    member = _member_view(own, of_leader if has_answer else None, "c", "node3", True)
+    assert (member["state"], member["lag"]) == (("behind", 300) if has_answer else ("unknown", None))
+
+
+def test_a_follower_knows_the_lag_of_a_member_that_is_frozen(nodes, cluster):
+    def seen():
+        return next(one for one in replica_of(second)["members"] if one["name"] == third.name)
+
+    leader, second, third = leader_first(cluster)
+    third.signal(signal.SIGSTOP)
+    with open_store([leader]) as store:
+        for number in range(5):
+            store.save(f"plan-{number}", text("one"))
+    wait_until(lambda: (seen()["lag"] or 0) >= 5 and seen()["state"] != "ok", "the lag")
+    third.signal(signal.SIGCONT)
+    wait_until(lambda: (seen()["state"], seen()["lag"]) == ("ok", 0), "the member to catch up")
 
 
 def test_a_blank_replica_is_shown(nodes: Nodes, browser: Browser) -> None:
@@ -63,7 +118,8 @@ def test_status_and_metrics_follow(nodes: Nodes, cluster: list[Running]) -> None
         wait_until(path.exists, "the artifact's file")
         numbers, replica = metrics(third), replica_of(third)
         assert all(numbers[name] > before[name] for name in ("rows", "bytes", "revision"))
-        assert [numbers[name] for name in ("quorum", "members ok", f"info {replica['id']}")] == [1, 3, 1]
+        assert [numbers[name] for name in ("quorum", f"info {replica['id']}")] == [1, 1]
+        wait_until(lambda: metrics(third)["members ok"] == 3, "what the leader knows")
         assert [one["where"] for one in replica["members"] if one["here"]] == places([third])
         assert sum(metrics(node)["leader"] for node in cluster) == 1
 

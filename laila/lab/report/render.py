@@ -11,15 +11,17 @@ import re
 import time
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
 from typing import Any
 from xml.etree import ElementTree as xml
 
 from laila.lab.report.evidence_page import page_data
 from laila.lab.report.finding import Status
-from laila.lab.report.page_template import assemble_page
 from laila.lab.report.result import RunResult, verdict_label
 from laila.lab.report.run_folder import JUNIT, REPORT, SavedRun
+from laila.system.display.pages import assemble_page
 
+PARTS = Path(__file__).with_name("page")
 _NOT_XML = re.compile("[^\t\n\r\u0020-\ud7ff\ue000-\ufffd\U00010000-\U0010ffff]")
 _STATES: Mapping[str, str] = {"failed": "failure", "illegal": "failure", "error": "error", "unknown": "error"}
 """Bad states of a step, a judgement or a run, and the XML element for each."""
@@ -43,7 +45,7 @@ def render(run: SavedRun) -> str:
         "PROMISES": _promises(result),
         "PLAIN": _plain(data),
     }
-    return assemble_page("report.html", data, fills)
+    return assemble_page(PARTS / "report.html", data, fills)
 
 
 def _promises(result: RunResult) -> str:

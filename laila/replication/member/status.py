@@ -68,6 +68,7 @@ def status_of(member: Member, host: Host) -> dict[str, Any]:
         "received": member.transfers.received,
         "last_term": raft.log.last_term,
         "lag": 0 if leader is None else max(0, leader.commit - raft.log.last),
+        "hears_leader": host.now() - exchange.from_leader[0] < timeouts.RETRY,
         "rows": sum(count for count, _ in header.totals.values()),
         "bytes": header.size,
         "free_bytes": max(0, member.housekeeping.free_bytes),
