@@ -366,7 +366,7 @@ def test_a_lab_can_be_kept_after_a_failure(tmp_path: Path, workers: tuple[str, .
     )
     assert (tmp_path / "paused").read_text().split()[1] == "17"
     status = laila_lab("status", run_id)
-    assert re.findall(r"node\d +running", status.stdout), status.stderr
+    assert re.findall(r"node\d +(?:ready|not ready|running)", status.stdout), status.stderr
     assert len(processes_of(run_id)) >= 2
     down = laila_lab("down", run_id)
     assert down.returncode == 0, down.stderr

@@ -25,9 +25,15 @@ COMMANDS: Mapping[str, tuple[str, str]] = {
     "campaign": ("search.campaign", "search for races, and then for the faults that break your system"),
     "races": ("search.races", "run your tests once, and find the races of their writing requests"),
     "up": ("check.up", "start a persistent lab"),
-    "status": ("persistent.status", "show the nodes of a persistent lab and their peers"),
-    "down": ("persistent.down", "stop and remove a persistent lab"),
-    "logs": ("persistent.logs", "print the log of a node"),
+    "status": (
+        "watching.status",
+        "show the nodes, the leader, the services and the faults of a persistent lab",
+    ),
+    "ui": ("watching.ui", "serve a live page of a persistent lab, on which faults can be injected"),
+    "env": ("watching.environment", "print the variables with which a program connects to a persistent lab"),
+    "logs": ("watching.logs", "print the logs of nodes and services"),
+    "start": ("persistent.start", "start a node or a service that has stopped"),
+    "down": ("persistent.down", "remove a persistent lab, and write a report of what happened in it"),
     "exec": ("persistent.execute", "run a command on a node"),
     "gc": ("persistent.gc", "remove what killed runs left behind, and heal their faults"),
     "fault": ("", "inject and heal faults in a persistent lab"),
@@ -57,6 +63,7 @@ EXAMPLES: Mapping[str, str] = {
   laila lab judge history.edn --as cas            check a Jepsen or Porcupine history
   laila lab doctor                                show what this machine supports
   laila lab up && laila lab status                start a persistent lab and list its nodes
+  laila lab ui                                    watch it and break it in a browser
   laila lab fault inject pause@node2              inject a fault; undo it with laila lab fault heal
   laila lab exec node1 -- laila peers             run a command on a node
   laila lab down                                  remove the persistent lab
@@ -113,9 +120,12 @@ in containers of its own, so your data stays untouched.
 exit codes: 0 ok, 1 a race was found, 2 incomplete, unknown or error
 """,
     "up": "  laila lab up\n  laila lab up shared-volume --driver process --json",
-    "status": "  laila lab status\n  laila lab status RUN --json",
-    "down": "  laila lab down",
-    "logs": "  laila lab logs node1\n  laila lab logs node1 --json",
+    "status": "  laila lab status\n  laila lab status --watch\n  laila lab status RUN --json",
+    "ui": "  laila lab ui\n  laila lab ui --port 7490",
+    "env": '  eval "$(laila lab env)" && python app.py',
+    "logs": "  laila lab logs node1\n  laila lab logs --follow node1 node2 shop\n  laila lab logs --json",
+    "start": "  laila lab start node2",
+    "down": "  laila lab down\n  laila lab down --out build/lab",
     "exec": "  laila lab exec node1 -- laila peers\n  laila lab exec --json node1 -- laila health",
     "gc": "  laila lab gc\n  laila lab gc --all --json",
     "fault": """\
@@ -279,9 +289,16 @@ OPTIONS: Mapping[str, Sequence[Option]] = {
         trailing_command,
     ],
     "up": [_TOPOLOGY, *_NODES],
-    "status": [_RUN_ARGUMENT],
-    "down": [_RUN_ARGUMENT],
-    "logs": [option("NODE", "name of the node"), _RUN],
+    "status": [_RUN_ARGUMENT, option("--watch", "keep showing it, until Ctrl-C")],
+    "ui": [_RUN_ARGUMENT, option("--port N=0", "the port on 127.0.0.1 (default: a free one)")],
+    "env": [_RUN_ARGUMENT],
+    "logs": [
+        option("[NAME...]", "nodes or services, whose lines are merged by time (default: all)", dest="names"),
+        option("--follow", "keep printing new lines, until Ctrl-C"),
+        _RUN,
+    ],
+    "start": [option("NAME...", "nodes or services", dest="names"), _RUN],
+    "down": [_RUN_ARGUMENT, _OUT],
     "exec": [
         _RUN,
         option("--timeout SECONDS=60", "how long to wait for the command (default: 60)"),
@@ -401,9 +418,17 @@ _CLIENT = command(
 )(guarded("client.client"))
 """The command `laila lab client`. It has no summary, so `laila lab --help` does not list it."""
 
+_RECORD = command(
+    "Record what happens in a persistent lab, until it is removed. The lab starts this itself.",
+    "examples:\n  laila lab record RUN",
+    option("RUN", "id of the lab", dest="run_id"),
+    name="record",
+    json="",
+)(guarded("watching.record"))
+
 GROUP = group(
     "lab",
     "Start real nodes, inject faults while clients use them, and check the results.",
     "examples:\n" + EXAMPLES["lab"],
-    [*(_command(path) for path in COMMANDS if " " not in path), _CLIENT],
+    [*(_command(path) for path in COMMANDS if " " not in path), _CLIENT, _RECORD],
 )

@@ -15,6 +15,7 @@ from laila.cli.lab.runs import choose_driver, describe_nodes, load_topology, rep
 from laila.errors import BadConfig
 from laila.lab import drivers
 from laila.lab.faults.schedule import LONGEST
+from laila.lab.persistent import recorder
 from laila.lab.run.lab import LabController
 from laila.lab.run.plan import Plan, RunOptions, plan_check
 from laila.promises.builtin_topologies import SHIPPED
@@ -47,6 +48,7 @@ def check(options: argparse.Namespace) -> int:
             else:
                 result = lab.run(plan, last=True)
     if lab.driver.run.state == "persistent":
+        recorder.ensure_running(lab.driver.run)
         hints.insert(0, f"the nodes keep running; remove them with `laila lab down {lab.run_id}`")
     return report(arguments, result, hints)
 
@@ -60,7 +62,8 @@ def up(options: argparse.Namespace) -> None:
         LabController(topology, RunOptions(keep=True, driver=choice), display, mode="up") as lab,
     ):
         lab.start()
-    text = f"\nup: {lab.run_id}\ninspect it with `laila lab status`, remove it with `laila lab down`"
+    recorder.ensure_running(lab.driver.run)
+    text = f"\nup: {lab.run_id}\nwatch it with `laila lab status` or `laila lab ui`, remove it with `laila lab down`"
     print_result(options, {"run_id": lab.run_id, "driver": choice.name, "nodes": list(topology.names)}, text)
 
 

@@ -266,6 +266,7 @@ class LabController(Closable):
         self._assertions.close()
         self.manual.close()
         self.interception.close()
+        persistent_labs.save_passwords(self.driver)
         self.driver.run = run_registry.make_persistent(self.driver.run)
         self._closed = True
         self._watchdog.close()

@@ -1,9 +1,10 @@
-"""Find, inspect and remove persistent labs, and clean up abandoned runs for `laila lab gc`."""
+"""Find, attach to and remove persistent labs, and clean up abandoned runs for `laila lab gc`."""
 
 from __future__ import annotations
 
+import json
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import closing, suppress
 from dataclasses import dataclass
 from typing import Any
@@ -11,18 +12,23 @@ from typing import Any
 from laila.errors import BadConfig, LabError
 from laila.lab import drivers
 from laila.lab.drivers import run_registry
-from laila.lab.drivers.base import ALIVE, Driver
+from laila.lab.drivers.base import Driver
 from laila.lab.drivers.process_id import ProcessId
 from laila.lab.drivers.watchdog import Watchdog
 from laila.lab.faults import fault_journal, healing
+from laila.lab.remote import supervisor
 from laila.lab.run import topology_file
 from laila.lab.run.signals import uninterruptible
 from laila.lab.topology import NodeSpec, Topology
-from laila.system.runtime.concurrency import in_parallel, wait_until
+from laila.system.files.durable_files import replace_durably
+from laila.system.runtime.concurrency import wait_until
 
+BACKGROUND = "LAILA_LAB_BACKGROUND"
+"""The variable that has the id of a lab, in the processes that serve it between two commands."""
 _UNRECORDED = Topology("unrecorded", (NodeSpec("node"),))
 """Stands in for the topology of a run without a record. Removing a run needs only its labels."""
 _ON_ENGINE = ("docker", "compose")
+_PASSWORDS = "passwords.json"
 _EXIT_TIMEOUT = 60.0
 """Seconds that a dying controller may still exist after its watchdog has noticed."""
 
@@ -43,36 +49,32 @@ def find(run_id: str | None) -> run_registry.Run:
 
 def attached(run: run_registry.Run) -> closing[Driver]:
     """Return a context manager for the driver of a run that another command, or another version, started."""
-    return closing(drivers.make(run, topology_file.from_dict(dict(run.topology), others=True)))
+    driver = drivers.make(run, topology_file.from_dict(dict(run.topology), others=True))
+    with suppress(FileNotFoundError):
+        driver.passwords.take_over(json.loads((run.path / _PASSWORDS).read_bytes()))
+    return closing(driver)
+
+
+def save_passwords(driver: Driver) -> None:
+    """Keep what a report must hide for later commands, which read neither the user's files nor the same variables."""
+    replace_durably(driver.run.path / _PASSWORDS, json.dumps(driver.passwords.to_dict()).encode(), 0o600)
 
 
 def down(run: run_registry.Run) -> None:
     """Remove a lab. Raises LabError, listing what could not be removed."""
     with attached(run) as driver, uninterruptible():
-        if left := healing.end(driver):
+        if left := _end(driver):
             raise LabError(f"could not remove {', '.join(left)}; try again")
 
 
-def view(
-    driver: Driver, details: Callable[[Driver, str], dict[str, Any]] | None = None
-) -> list[dict[str, Any]]:
-    """Return the state of every node for `laila lab status`.
+def end_background(run: run_registry.Run) -> None:
+    """End the lab's recorder, and the commands that wait to heal a fault."""
+    supervisor.end(lambda: supervisor.marked((BACKGROUND, run.run_id)))
 
-    `details` returns the `page` (a URL) and the `peers` of a node that is running or paused.
-    """
 
-    def describe(name: str) -> dict[str, Any]:
-        state = driver.state(name)
-        node: dict[str, Any] = {"name": name, "state": state.value, "address": "", "page": "", "peers": ()}
-        if state in ALIVE:
-            with suppress(LabError):  # it is on no network
-                address = driver.address(name)
-                node["address"] = str(address) if address.port else address.host
-            if details is not None:
-                node |= details(driver, name)
-        return node
-
-    return list(in_parallel(describe, driver.topology.names).values())
+def _end(driver: Driver) -> list[str]:
+    end_background(driver.run)
+    return healing.end(driver)
 
 
 @dataclass(frozen=True, slots=True)
@@ -156,7 +158,7 @@ def _collected(run: run_registry.Run, gone: bool = True) -> list[Collected]:
         if not gone and not (orphaned := fault_journal.orphans(run)):
             return []
         with attached(run) as driver:
-            left = healing.end(driver) if gone else healing.heal_all(driver, [entry.id for entry in orphaned])
+            left = _end(driver) if gone else healing.heal_all(driver, [entry.id for entry in orphaned])
         if not gone:
             still_open = {entry.id for entry in fault_journal.open_entries(run)}
             healed = tuple(entry.spec for entry in orphaned if entry.id not in still_open)

@@ -150,6 +150,19 @@ class Passwords:
         in_the_open = {*self._open_words, *self._names}
         self._weak = [form for form in longest_first if self._is_weak(form) and form not in in_the_open]
 
+    def to_dict(self) -> dict[str, Any]:
+        """Return all that was learned, as plain data for `take_over`. It has the passwords themselves."""
+        places = [[place.before, place.password, place.after] for place in self._places]
+        return {"found": sorted(self._found), "open_words": sorted(self._open_words), "places": places}
+
+    def take_over(self, learned: Mapping[str, Any]) -> None:
+        """Add what another process has learned."""
+        self._found.update(learned["found"])
+        self._open_words.update(learned["open_words"])
+        places = (_Place(*fields) for fields in learned["places"])
+        self._places = self._places | {place: place.pattern() for place in places}
+        self.learn()
+
     def _is_weak(self, password: str) -> bool:
         is_plain = re.fullmatch(r"[a-z]{,15}|[\d.]+", password) is not None
         return len(password) < 8 or is_plain or password in self._names

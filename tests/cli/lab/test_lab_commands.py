@@ -31,11 +31,12 @@ from laila.lab.drivers import run_registry
 from laila.lab.drivers.base import Driver
 from laila.lab.drivers.process_id import ProcessId
 from laila.lab.faults.requests.base import RequestFault
+from laila.lab.persistent.view import look
 from laila.lab.run import fault_selection, persistent_labs
 from laila.lab.run.plan import Plan
 from laila.lab.topology import Commands, ComposeSpec, HostSpec, NodeSpec, Topology
 from laila.promises.builtin_topologies import replicated, shared_volume
-from laila.promises.status import node_status
+from laila.promises.status import LailaProbe
 from laila.testing.lab import Lab
 from tests.support.effort import slow_clients
 from tests.support.labs import (
@@ -326,7 +327,7 @@ def ran(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Any]]:
     finally:
         with pytest.MonkeyPatch.context() as patch:
             patch.setenv("LAILA_LAB_HOME", home)
-            assert lab("down").stdout == f"down: {run_id}\n"
+            assert lab("down", "--out", out).stdout.startswith(f"down: {run_id}\nreport: {out}/")
     assert processes_of(run_id) == []
     # The commands ran in this process. Real ones would have ended, and left the processes of the lab to init.
     for child in psutil.Process().children():
@@ -356,15 +357,16 @@ def state_of(node: str) -> str:
 @pytest.mark.usefixtures("persistent")
 def test_a_lab_that_stays_is_served_by_other_commands(monkeypatch: pytest.MonkeyPatch) -> None:
     peers = [("node2", "node3"), ("node1", "node3"), ("node1", "node2")]
-    assert re.search(r"node1 +running +\S+ +node2, node3", lab("status").stdout)
+    assert re.search(r"node1 +ready +\S+ +\S+ +node2, node3", lab("status").stdout)
     with persistent_labs.attached(persistent_labs.find(None)) as driver:
         with monkeypatch.context() as patch:  # no command is started while the pages answer
             patch.setattr("laila.promises.status.PAGE_TIMEOUT", 60.0)
             patch.setattr(type(driver), "exec", None)
-            assert [node["peers"] for node in persistent_labs.view(driver, node_status)] == peers
+            assert [node.peers for node in look(LailaProbe(driver)).nodes] == peers
         with monkeypatch.context() as patch:
             patch.setattr(type(driver), "reach", lambda *_: "127.0.0.1:1")
-            assert node_status(driver, "node1")["peers"] == peers[0]
+            patch.setattr("laila.promises.status.CALL_TIMEOUT", 60.0)
+            assert [node.peers for node in look(LailaProbe(driver)).nodes] == peers
     done = lab("exec", "node1", "--", "sh", "-c", "echo $LAILA_NAME; exit 7")
     assert (done.returncode, done.stdout) == (7, "node1\n")
     assert '"ready"' in lab("logs", "node1").stdout

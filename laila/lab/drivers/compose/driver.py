@@ -20,6 +20,7 @@ from laila.lab.drivers.compose.inspection import Inspection
 from laila.lab.drivers.compose.life import ComposeLife
 from laila.lab.drivers.compose.lifecycle import OwnedServices
 from laila.lab.drivers.compose.nodes import compose_files, peer_address
+from laila.lab.drivers.compose.other_services import ProjectServices
 from laila.lab.drivers.compose.project import ComposeProject, read_services
 from laila.lab.drivers.compose.services import project_of, running_services, service_of
 from laila.lab.drivers.compose.source import ContainerSource
@@ -35,6 +36,7 @@ from laila.lab.drivers.docker.sdk_output import AttachedSdkOutput
 from laila.lab.drivers.life import HostLife, Life
 from laila.lab.drivers.linux import disks
 from laila.lab.drivers.run_registry import Run
+from laila.lab.drivers.services import Services
 from laila.lab.remote import supervisor
 from laila.lab.topology import Topology
 
@@ -91,6 +93,7 @@ class ComposeDriver(ContainerDriver):
             assert isinstance(self._source, OwnedServices)
             life = ComposeLife(self._project, self, self._source, self._deployment.twins)
             self._capabilities |= {Life: life, HostLife: life}
+            self._capabilities[Services] = ProjectServices(self._project, self, self._source)
 
     # -- the run
 

@@ -274,6 +274,11 @@ class OwnedServices(ContainerSource):
         self._held_down.discard(name)
         self._restart_sidecars(service)
 
+    def start_other(self, service: str) -> None:
+        """Start a stopped service that is not a node, and wait until it is up or has done its work."""
+        self._start_service(service, self._project.container(service))
+        self.wait_until_up([service], [service])
+
     def wait_ready(self, name: str, timeout: float) -> None:
         """Wait until a node is ready. If it exits meanwhile, it is restarted if its policy says so."""
         began = time.monotonic()

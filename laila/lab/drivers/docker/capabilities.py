@@ -40,8 +40,10 @@ from laila.lab.drivers.docker.engine import (
 from laila.lab.drivers.docker.fault_agents import IMAGE, AgentLauncher, start_for_test
 from laila.lab.drivers.docker.nodes import ContainerDriver
 from laila.lab.drivers.docker.run_engine import CLOCKS_DIR
+from laila.lab.drivers.docker.services import ContainerServices
 from laila.lab.drivers.linux import cgroups, clock_shift, disks, local_addresses
 from laila.lab.drivers.linux.cgroups import Usage
+from laila.lab.drivers.services import Services
 from laila.system.line_channel import LineChannel
 
 
@@ -66,6 +68,7 @@ def container_capabilities(
         DiskThrottling: ContainerDiskThrottling(driver, state_disks),
         Clocks: ContainerClocks(driver),
         ResourceLimits: ContainerLimits(driver),
+        Services: ContainerServices(driver),
     }
 
 

@@ -62,6 +62,7 @@ from laila.lab.drivers.kubernetes.pods import NodePods
 from laila.lab.drivers.kubernetes.sdk_output import PodSdkOutput
 from laila.lab.drivers.life import Life
 from laila.lab.drivers.run_registry import Run
+from laila.lab.drivers.services import Services
 from laila.lab.remote import supervisor
 from laila.lab.topology import BESIDE, POD, Topology
 from laila.system.host_port import format_address
@@ -160,6 +161,7 @@ class KubernetesDriver(Driver):
             Pausing: signals,
             Shells: PodShells(self),
             Pods: self._placement,
+            Services: self._neighbours,
             Deployment: PodDeployment(self, pods, self._helpers, self._neighbours),
             Agents: PodAgents(self.topology.test_name, pods, self._machines, self._client_pod),
             SdkOutput: self._sdk_output,

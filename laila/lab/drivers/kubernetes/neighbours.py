@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from typing import Any
@@ -15,11 +15,12 @@ from laila.lab.drivers.error_lines import error_lines
 from laila.lab.drivers.kubernetes import pod_status
 from laila.lab.drivers.kubernetes.namespace import RUN_LABEL
 from laila.lab.drivers.kubernetes.pods import NodePods, workload_of
+from laila.lab.drivers.services import Service, Services
 
 _LOG_LINES = 2000
 
 
-class Neighbours:
+class Neighbours(Services):
     """Follows the pods that are neither the system's nodes nor the lab's helpers."""
 
     def __init__(self, driver: Driver, pods: NodePods) -> None:
@@ -39,6 +40,20 @@ class Neighbours:
             for pod in self._pods.all()
             if RUN_LABEL not in (pod.metadata.labels or {}) and workload_of(pod) not in own
         ]
+
+    def of_node(self, name: str) -> Service:
+        return _describe(name, self._pods.find(name))
+
+    def others(self) -> Sequence[Service]:
+        topology = self._driver.topology
+        nodes = {pod.metadata.name for pod in map(self._pods.find, topology.names) if pod is not None}
+        pods = () if self._driver.borrowed else self.pods()
+        return [_describe(pod.metadata.name, pod) for pod in pods if pod.metadata.name not in nodes]
+
+    def start(self, name: str) -> None:
+        raise LabError(
+            f"the lab cannot start the pod {name}; its workload does that, or `kubectl` can create another"
+        )
 
     def watch(self) -> None:
         """Record the crashes from now on."""
@@ -101,3 +116,15 @@ class Neighbours:
             )
             return bytes(response.data)
         return b""
+
+
+def _describe(name: str, pod: Any | None) -> Service:
+    if pod is None:
+        return Service(name, "absent", ready=False)
+    if pod.status.phase == "Succeeded":
+        return Service(name, "completed")
+    ids = [pod_status.container_id(pod, container.name) for container in pod.spec.containers]
+    started = " ".join(ids) if all(ids) else ""
+    if pod_status.is_ready(pod):
+        return Service(name, "ready", True, started)
+    return Service(name, "not ready" if started else pod_status.progress(pod), False, started)
