@@ -70,9 +70,10 @@ class EventLog:
                     "from": event["t"],
                     "to": now,
                     "healed": now,
-                    "proof_of_healing": "",
+                    "proof_of_healing": "not while the lab ran",
                     "open": True,
                 }
             elif event["what"] == HEAL and faults[event["id"]]["open"]:
-                faults[event["id"]] |= {"to": event["t"], "healed": event["t"], "open": False}
+                end = {"to": event["t"], "healed": event["t"], "open": False}
+                faults[event["id"]] |= {**end, "proof_of_healing": "yes, but not measured"}
         return list(faults.values())
