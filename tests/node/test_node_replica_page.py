@@ -41,7 +41,7 @@ def test_the_page_never_looks_better_than_the_store(nodes, cluster, browser, tmp
 
     leader, second, third = leader_first(cluster)
     with connect(nodes, leader.address, "shop") as shop, shop.lock("report"), shop.agent("ann") as ann:
-        ann.run(str, ["one", "two"])
+        assert ann.run(lambda task: {"done": True}, ["one", "two"]).finished == 2
         browser.open(f"http://127.0.0.1:{second.status_port}/")
         wait_for("\t1\t1\t2", "#pools")
     wait_for("working; it survives 1 failure")
