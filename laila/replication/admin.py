@@ -108,6 +108,9 @@ class Admin:
         latest = self._latest(statuses)
         if latest is None and all(isinstance(status, dict) for status in statuses.values()):
             raise NotFound(f"there is no store on {', '.join(statuses)}")
+        if latest is not None and not _leads(latest):
+            statuses |= self._relayed_leader(latest, timeout / 2)
+            latest = self._latest(statuses)
         known = latest or {
             "store": "",
             "members": [("", address, True) for address in statuses],
@@ -118,7 +121,12 @@ class Admin:
             _row(MemberInfo(*member), by_id.get(member[0]) or statuses.get(member[1]), known)
             for member in known["members"]
         ]
-        quorum = _has_quorum(statuses)
+        own = {
+            address: status
+            for address, status in _answered(statuses).items()
+            if status["store"] == known["store"]
+        }
+        quorum = _has_quorum(own)
         ok = quorum and all(
             row["state"] == OK and not row["error"] and not row["cannot_reach"] for row in rows
         )
@@ -145,7 +153,7 @@ class Admin:
                 may still rise, so repeat the call instead of rolling back.
         """
         leader = self._leader_status()
-        statuses = self._ask_members(GetStatus(ANY))
+        statuses = self._ask_members(GetStatus(self._transport.store))
         if silent := _errors(statuses):
             raise QuorumLost(
                 f"nothing was changed: {', '.join(silent)} did not answer; start each, or remove it from the store",
@@ -486,6 +494,16 @@ class Admin:
         ]
         return max(ranked)[2] if ranked else None
 
+    def _relayed_leader(self, follower: dict[str, Any], timeout: float) -> Statuses:
+        """Ask the leader that a follower names through that one, as behind a tunnel. Return nothing if that fails."""
+        if not follower["leader"] or not all(map(is_node, self._transport.listed)):
+            return {}
+        try:
+            leader = self._transport.to_leader(GetStatus(ANY), time.monotonic() + timeout)
+        except LailaError:
+            return {}
+        return {address: leader for id, address, _ in leader["members"] if id == leader["id"]}
+
     def _introduce(self, statuses: Statuses) -> None:
         """Tell members where the others are now, since they cannot elect a leader if a majority has moved."""
         known = {address: status for address, status in _answered(statuses).items() if status["members"]}
@@ -677,6 +695,20 @@ def _next_change(current: Membership, wanted: dict[str, str]) -> tuple[str, Memb
     return f"removed {leaving.address}", tuple(other for other in current if other != leaving)
 
 
+def _behind_foreign_address(seen_by_leader: dict[str, Any]) -> dict[str, Any]:
+    """Describe a member at whose address another store has answered. Its peers may resolve that address otherwise."""
+    if not seen_by_leader or seen_by_leader["problem"]:
+        return {
+            "state": FOREIGN,
+            "error": "it belongs to another store, unless its address leads elsewhere from this machine",
+        }
+    return {
+        "state": BEHIND if seen_by_leader["behind"] else OK,
+        "lag": seen_by_leader["lag"],
+        "error": "this is the leader's view: from this machine, its address leads to a node of another cluster",
+    }
+
+
 def _row(member: MemberInfo, status: Any, latest: dict[str, Any]) -> dict[str, Any]:
     """Describe one member, by its own status and the leader's."""
     row: dict[str, Any] = {"id": member.id, "address": member.address, "voter": member.voter, "leader": False}
@@ -685,7 +717,7 @@ def _row(member: MemberInfo, status: Any, latest: dict[str, Any]) -> dict[str, A
     if not isinstance(status, dict):
         return row | {"state": UNREACHABLE, "error": str(status)}
     if status["store"] not in ("", latest["store"]):
-        return row | {"state": FOREIGN, "error": "it belongs to another store"}
+        return row | _behind_foreign_address(seen_by_leader)
     row |= {name: status[name] for name in _REPORTED} | {"version": status["software"]}
     state = status["state"]
     error = status["reason"]
