@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import argparse
+import math
 import os
 from typing import TYPE_CHECKING
 
 from laila.cli.command import command, option
 from laila.cli.output import print_result
+from laila.system.own_name import process_name
 
 if TYPE_CHECKING:
     from laila.client import Connection
@@ -45,7 +47,7 @@ def command_policy(arguments: argparse.Namespace) -> Policy:
     from laila.trust.identity import client_identity
 
     principal = client_identity(arguments.identity_dir)
-    policy = Policy(name=f"laila-cli-{os.getpid()}", limits=client_limits())
+    policy = Policy(name=process_name("cli"), limits=client_limits())
     policy.communication.act_for(principal)
     return policy
 
@@ -82,4 +84,11 @@ def command_connection(arguments: argparse.Namespace, address: str) -> Connectio
 
     require_existing(address)  # in a new store, a command would report that a mistyped one is empty
     secret = command_keyring(arguments.secret_file) if is_node(address) else optional_secret(arguments)
-    return connect(address, secret=secret, identity_dir=arguments.identity_dir, timeout=arguments.timeout)
+    # A command shows its progress and its errors itself.
+    return connect(
+        address,
+        secret=secret,
+        identity_dir=arguments.identity_dir,
+        timeout=arguments.timeout,
+        slow_call=math.inf,
+    )

@@ -177,11 +177,19 @@ def _lock(lock: HeldLock) -> dict[str, Any]:
     }
 
 
+def _host_of(holder: dict[str, Any]) -> str:
+    """Return the holder's host, with its LAILA_NAME if it has one: containers may share a host name."""
+    host: str = holder["host"]
+    if holder["node"] in ("", host):
+        return host
+    return f"{host} ({holder['node']})"
+
+
 def _holder_row(lock: dict[str, Any], holder: dict[str, Any]) -> list[str]:
     return [
         plain(lock["name"]),
         "shared" if holder["shared"] else "exclusive",
-        plain(holder["host"]),
+        plain(_host_of(holder)),
         str(holder["pid"]),
         span(holder["age"]),
         str(len(lock["waiters"])),

@@ -25,6 +25,7 @@ from typing import TYPE_CHECKING, cast
 
 from laila.errors import BadValue
 from laila.system.display.formatting import plain
+from laila.system.own_name import own_name
 from laila.system.runtime.clock import SYSTEM, Clock
 
 if TYPE_CHECKING:
@@ -79,7 +80,7 @@ def holder_record(node: str, since: float, purpose: str) -> tuple[str, str, int,
 
 def node_name(node: str = "") -> str:
     """Return the node name for holder records: the given name, or else LAILA_NAME, or else the host name."""
-    return printable_line(node or os.environ.get("LAILA_NAME", "") or socket.gethostname())
+    return printable_line(node or own_name())
 
 
 def printable_line(text: str) -> str:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Hashable
 from typing import Any
 
@@ -15,6 +14,7 @@ from laila.net.stats import Stats
 from laila.net.transport.multiplexer import Multiplexer
 from laila.net.wire import frames as wire
 from laila.net.wire.messages import PEERS, POOLS, Call, Opcode, pack, unpack_preview
+from laila.system.own_name import process_name
 from laila.trust.identity import Identity
 
 
@@ -56,7 +56,7 @@ def _refusal() -> AccessDenied:
 def client_network(limits: Limits, principal: Identity | None) -> Network[LinkedNode]:
     """Return a network with a new key of its own. Nodes apply the access rules of `principal` to it, if given."""
     identity = Identity.ephemeral()
-    name = f"laila-client-{os.getpid()}"
+    name = process_name("client")
     peers = PeerTable(identity.node_id, name, lambda peer_id: LinkedNode(network, peer_id), lambda _: True)
     network: Network[LinkedNode] = Network(identity, name, limits, peers, _NothingServed(), Stats())
     network.act_for(principal)

@@ -3,6 +3,7 @@
 import asyncio
 import os
 import signal
+import socket
 import subprocess
 import sys
 import threading
@@ -297,7 +298,7 @@ for _ in range(2):
         with start_program(behind, text, tmp_path) as program, laila.Policy() as observer:
             assert program.stdout.readline() == "None\n"
             peer = observer.peers[observer.add_peer(node, store.secret)]
-            name = f"laila-client-{program.pid}"
+            name = f"laila-client-{socket.gethostname()}-{program.pid}"
             pause(program.pid)
             gateway.cut()
             wait_until(lambda: all(link["state"] != "up" for link in peer.peers if link["peer_name"] == name))
