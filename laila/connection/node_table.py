@@ -10,10 +10,17 @@ from typing import Any
 
 from laila.codec import Buffer
 from laila.connection.pool_nodes import Node, PoolNodes, result_of
-from laila.coordination.lock_queue import NAMED_LOCKS, LockAnswers, LockCall, Reply, Submission
+from laila.coordination.lock_queue import (
+    NAMED_LOCKS,
+    HeldBackAnswers,
+    LockAnswers,
+    LockCall,
+    Reply,
+    Submission,
+)
 from laila.coordination.survey import Survey
 from laila.coordination.table import RowWrite, SizedRow, StoredRow, Table, TableInfo, Waiters
-from laila.entries.lock_operations import lock_request
+from laila.entries.lock_operations import HELD_BACK, lock_request
 from laila.entries.table_operations import MAX_KEYS, TABLE_SERVICE, TableRequest
 from laila.errors import (
     BadConfig,
@@ -239,6 +246,8 @@ class NodeTable(Table):
                 return
             if submission.was_rerouted:  # it was only slow
                 node.failed_at = failed_at
+            if future.data.fields.get(HELD_BACK):
+                answers = HeldBackAnswers(answers.requests)
             reply(answers)
 
         future.add_done_callback(ended)

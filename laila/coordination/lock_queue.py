@@ -111,6 +111,12 @@ class LockAnswers(NamedTuple):
     requests: list[LockRequest | None]
 
 
+class HeldBackAnswers(LockAnswers):
+    """Answers that were held back because another request had the lock, so that their delay is no latency."""
+
+    __slots__ = ()
+
+
 Reply = Callable[[LockAnswers | Exception], object]
 """Gets the outcome of some calls, at most once and in any thread. It must neither block nor raise."""
 

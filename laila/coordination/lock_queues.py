@@ -38,6 +38,7 @@ from laila.coordination.lock_queue import (
     MAX_REQUESTS,
     NAMED_LOCKS,
     WANTED_EXCLUSIVELY,
+    HeldBackAnswers,
     LockAnswers,
     LockCall,
     LockQueue,
@@ -108,6 +109,7 @@ class _QueueStorage(Rows, Protocol):
 class _Submission:
     def __init__(self, count: int, reply: Reply) -> None:
         self.ended = False
+        self.is_held_back = False
         self.on_end: list[Callable[[], object]] = []
         self._reply = reply
         self._answers: dict[int, LockRequest | None] = {}
@@ -117,7 +119,8 @@ class _Submission:
     def answer(self, position: int, request: LockRequest | None) -> None:
         self._answers[position] = request
         if len(self._answers) == self._count:
-            self.end(LockAnswers([self._answers[n] for n in range(self._count)]))
+            kind = HeldBackAnswers if self.is_held_back else LockAnswers
+            self.end(kind([self._answers[n] for n in range(self._count)]))
 
     def end(self, outcome: LockAnswers | Exception | None) -> None:
         if self._ending.acquire(blocking=False):
@@ -496,6 +499,7 @@ class LockQueues:
 
     def _answer_later(self, waiter: _Pending, request: LockRequest | None, ahead: int) -> None:
         """Answer a call that has stood back, when its caller should ask again."""
+        waiter.submission.is_held_back = True
         seconds = waiter.call.wait
         if ahead < MAX_DIRECT_WAITERS:  # it waits only for a renewal
             seconds = min(seconds, _SLOW_POLL)
@@ -510,6 +514,7 @@ class LockQueues:
             with self._changed:
                 lock.waiters.discard(waiter)
 
+        waiter.submission.is_held_back = True
         # All waiters are answered at the same moments, so that their renewals share a write.
         period = min(max(waiter.call.ttl / _POLLS_PER_LEASE, _PAUSE), MAX_WAIT)
         seconds = min(waiter.call.wait, max(period - self._clock.now() % period, _MIN_HOLD))

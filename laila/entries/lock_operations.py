@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated, Any, cast
 
 import msgspec
 
-from laila.coordination.lock_queue import MAX_CALLS, NAMED_LOCKS, LockAnswers, LockCall
+from laila.coordination.lock_queue import MAX_CALLS, NAMED_LOCKS, HeldBackAnswers, LockAnswers, LockCall
 from laila.entries.table_operations import TableRequest
 from laila.errors import BadConfig, InvalidRequest, LailaError
 from laila.net.long_poll import MAX_HOLD, LongPoll
@@ -17,6 +17,8 @@ if TYPE_CHECKING:
     from laila.coordination.table import DirectTable, Table
     from laila.pools.base import Pool
 
+HELD_BACK = "held_back"
+"""The field that an answer has if its request has waited for another holder."""
 _Calls = Annotated[list[LockCall], msgspec.Meta(min_length=1, max_length=MAX_CALLS)]
 
 
@@ -40,6 +42,13 @@ class LockPoll(LongPoll):
     @property
     def writes(self) -> bool:
         return any(call.action != "inspect" for call in self._calls)
+
+    @property
+    def may_have_waited(self) -> bool:
+        """Whether this poll, which has ended, may have waited for another holder."""
+        if self.exception is not None:
+            return self.seconds > 0
+        return HELD_BACK in self.data
 
     def require_lasting(self, pool: Pool) -> None:
         """Raise BadConfig for a lock that a restart of the node would grant a second time."""
@@ -79,6 +88,8 @@ class LockPoll(LongPoll):
     def _answered(self, outcome: LockAnswers | Exception) -> None:
         if isinstance(outcome, Exception):
             self.end(outcome)
+        elif isinstance(outcome, HeldBackAnswers):
+            self.end({"result": _plain(outcome), HELD_BACK: True})
         else:
             self.end({"result": _plain(outcome)})
 

@@ -6,9 +6,11 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 from laila.codec import Buffer
+from laila.coordination.table import ANY_VERSION
 from laila.entries.repeated_read import RepeatedRead
 from laila.errors import AccessDenied, InvalidRequest, LailaError
 from laila.net.long_poll import MAX_HOLD
+from laila.net.stats import CallKind
 from laila.net.wire.messages import ServiceAnswer, refuse_unknown_fields
 from laila.pools.ids import is_entry, split_application_entry
 from laila.system.name_rules import is_application_name
@@ -26,6 +28,7 @@ MAX_FIELD = 1024
 MAX_OTHER_NODES = 8
 """The most nodes in a `PoolOffer`. Its client keeps a link to each."""
 _WRITES = ("put", "delete")
+_READS = frozenset(("get", "summary", "summaries", "status_bytes", "sized", "names", "names_from"))
 OPERATIONS = {
     "offer": 0,
     "info": 0,
@@ -128,6 +131,15 @@ class TableRequest(NamedTuple):
     @property
     def writes(self) -> bool:
         return self.do in _WRITES
+
+    @property
+    def kind(self) -> CallKind | None:
+        """What it counts as in the latency metric. None for waits, for surveys, and for questions about the pool."""
+        if self.writes:
+            return CallKind.WRITE if self.version == ANY_VERSION else CallKind.TRANSACTION
+        if self.do == "locks":
+            return CallKind.LOCK
+        return CallKind.READ if self.do in _READS else None
 
     @property
     def identifies_pool(self) -> bool:

@@ -23,6 +23,7 @@ from laila.errors import (
     ProtocolError,
 )
 from laila.net.long_poll import MAX_HOLD
+from laila.net.stats import CallKind
 from laila.net.wire.messages import (
     MEMORIZE,
     Opcode,
@@ -133,6 +134,15 @@ class VersionedRequest(NamedTuple):
     def is_for_update(self) -> bool:
         """Whether this is a read that a write will follow, and that may wait `seconds` for other such pairs."""
         return self.do == READ and self.seconds > 0
+
+    @property
+    def kind(self) -> CallKind | None:
+        """What it counts as in the latency metric. None for a wait."""
+        if self.do in WAITS:
+            return None
+        if self.conditions or self.is_for_update:
+            return CallKind.TRANSACTION
+        return CallKind.WRITE if self.writes else CallKind.READ
 
     def to_wire(self, pool: str | None) -> tuple[dict[str, Any], Sequence[Buffer]]:
         fields: dict[str, Any] = {"do": self.do, "pool": pool}

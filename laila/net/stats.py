@@ -7,6 +7,9 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections import Counter, defaultdict
+from dataclasses import dataclass, field
+from enum import StrEnum
+from time import perf_counter
 
 BOUNDS = (
     0.0001,
@@ -30,21 +33,42 @@ BOUNDS = (
 """Upper bounds of the latency buckets, seconds."""
 
 
+class CallKind(StrEnum):
+    """What an application's request does."""
+
+    READ = "read"
+    WRITE = "write"
+    TRANSACTION = "transaction"
+    """A write on a condition, or the read with which an update begins."""
+    LOCK = "lock"
+
+
+@dataclass(slots=True)
+class Histogram:
+    """The number of requests in each bucket of `BOUNDS` and beyond the last, and their total time."""
+
+    buckets: list[int] = field(default_factory=lambda: [0] * (len(BOUNDS) + 1))
+    seconds: float = 0.0
+
+    def add(self, other: Histogram) -> None:
+        self.buckets = [own + more for own, more in zip(self.buckets, other.buckets, strict=True)]
+        self.seconds += other.seconds
+
+
 class Stats:
     """The counters of one node.
 
     Attributes:
         requests: The number of requests served, by operation and outcome ("ok" or "error").
-        latency: For each operation, the number of requests in each bucket of `BOUNDS`.
-        seconds: For each operation, the total time spent.
+        latency: The times from arrival to answer, by operation and kind. The kind is None unless the request is an
+            application's call. Requests that wait on purpose, and those between replicas, are only counted.
         refused: The number of refused connections, by reason.
         errors: The number of failed requests, by error class.
     """
 
     def __init__(self) -> None:
         self.requests: defaultdict[tuple[str, str], int] = defaultdict(int)
-        self.latency: defaultdict[str, list[int]] = defaultdict(lambda: [0] * (len(BOUNDS) + 1))
-        self.seconds: defaultdict[str, float] = defaultdict(float)
+        self.latency: defaultdict[tuple[str, CallKind | None], Histogram] = defaultdict(Histogram)
         self.refused: Counter[str] = Counter()
         self.errors: Counter[str] = Counter()
         self.links_opened = 0
@@ -53,10 +77,15 @@ class Stats:
         """Bytes of closed links; live links have their own counters."""
         self.bytes_out = 0
 
-    def served(self, op: str, seconds: float, error: BaseException | None, count: int = 1) -> None:
+    def count(self, op: str, error: BaseException | None, requests: int = 1) -> None:
         """Count a peer's request that was answered, or several that were answered together."""
-        self.latency[op][bisect_left(BOUNDS, seconds)] += count
-        self.seconds[op] += seconds * count
-        self.requests[op, "ok" if error is None else "error"] += count
+        self.requests[op, "ok" if error is None else "error"] += requests
         if error is not None:
-            self.errors[type(error).__name__] += count
+            self.errors[type(error).__name__] += requests
+
+    def measure(self, op: str, kind: CallKind | None, arrived: float, requests: int = 1) -> None:
+        """Record the latency of requests that are answered now. `arrived` is from `time.perf_counter`."""
+        seconds = perf_counter() - arrived
+        histogram = self.latency[op, kind]
+        histogram.buckets[bisect_left(BOUNDS, seconds)] += requests
+        histogram.seconds += seconds * requests

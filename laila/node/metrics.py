@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import platform
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import accumulate
 from typing import TYPE_CHECKING, Any
 
 from laila.net.dialer import DialerState
-from laila.net.stats import BOUNDS, Stats
+from laila.net.stats import BOUNDS, CallKind, Histogram, Stats
 from laila.replication.states import STATES
 
 if TYPE_CHECKING:
@@ -75,6 +75,7 @@ class Metrics:
         if policy is not None:
             yield from _links(node["peers"], policy.communication.stats)
             yield from _requests(policy.communication.stats)
+            yield from _latency(policy.communication.stats)
         pools = {(pool["name"], pool["kind"]): pool for pool in node["pools"]}
         for name, text, value in (
             ("usable", "1 if the pool can be used.", lambda pool: pool["error"] is None),
@@ -108,20 +109,35 @@ def _links(links: list[dict[str, Any]], stats: Stats) -> Iterator[Metric]:
 
 
 def _requests(stats: Stats) -> Iterator[Metric]:
-    from prometheus_client.core import HistogramMetricFamily
-
     text = "Requests of peers that were answered, by operation and outcome."
     answered = {("in", *names): count for names, count in dict(stats.requests).items()}
     yield _metric("requests_total", text, ("direction", "op", "outcome"), answered)
     errors = {(kind,): count for kind, count in dict(stats.errors).items()}
     yield _metric("errors_total", "Requests that failed, by kind of error.", ("kind",), errors)
-    latency = HistogramMetricFamily(
-        "laila_request_seconds", "Time to serve a peer's request.", labels=("op",)
-    )
-    for op, buckets in dict(stats.latency).items():
-        bounds = zip((*map(str, BOUNDS), "+Inf"), accumulate(list(buckets)), strict=True)
-        latency.add_metric((op,), list(bounds), stats.seconds[op])
-    yield latency
+
+
+def _latency(stats: Stats) -> Iterator[Metric]:
+    by_op: defaultdict[str, Histogram] = defaultdict(Histogram)
+    # Every kind is there from the start, or `rate` would miss its first calls.
+    by_kind = {kind.value: Histogram() for kind in CallKind}
+    for (op, kind), histogram in dict(stats.latency).items():
+        by_op[op].add(histogram)
+        if kind is not None:
+            by_kind[kind].add(histogram)
+    text = "Time from the arrival of an application's call to its answer. Waits for a change or a lock are left out."
+    yield _histograms("call_seconds", text, "kind", by_kind)
+    text = "Time to serve a peer's request. Waits and the requests between replicas are left out."
+    yield _histograms("request_seconds", text, "op", by_op)
+
+
+def _histograms(name: str, text: str, label: str, histograms: Mapping[str, Histogram]) -> Metric:
+    from prometheus_client.core import HistogramMetricFamily
+
+    family = HistogramMetricFamily(f"laila_{name}", text, labels=(label,))
+    for value, histogram in histograms.items():
+        bounds = zip((*map(str, BOUNDS), "+Inf"), accumulate(histogram.buckets), strict=True)
+        family.add_metric((value,), list(bounds), histogram.seconds)
+    return family
 
 
 def _replicas(views: list[dict[str, Any]]) -> Iterator[Metric]:

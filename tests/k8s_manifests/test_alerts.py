@@ -37,7 +37,10 @@ from tests.node.replicated_nodes import (
 from tests.support.running_nodes import Nodes, Running
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.real, pytest.mark.thorough(but=["vanish_from_the_targets", "one_cut_link"])]
+pytestmark = [
+    pytest.mark.real,
+    pytest.mark.thorough(but=["vanish_from_the_targets", "one_cut_link", "slow_calls"]),
+]
 
 Scrape = dict[str, float]
 """The value of each time series."""
@@ -267,6 +270,16 @@ def test_only_failures_of_the_node_count_as_failed_requests(cluster: Monitored) 
     assert heartbeats.keys() <= scrape([node]).keys()
     state = settled(cluster.nodes, ready=2, peer_links=6, ok=9)
     cluster.expect("PoolUnusable NodeNotReady RequestsFail", state, cluster.growth(fail) | heartbeats)
+
+
+@pytest.mark.parametrize(("slow", "alerts"), [(5, ""), (20, "CallsSlow")])
+def test_slow_calls_of_one_kind(tmp_path: Path, slow: int, alerts: str) -> None:
+    """Of 100 writes a minute, some take over 250 ms. Many more fast reads do not hide them."""
+    inputs = {series(name, pod="n0"): "1x30" for name in ("up", "laila_ready")}
+    for kind, fast, total in (("write", 100 - slow, 100), ("read", 10_000, 10_000)):
+        for bound, count in (("0.25", fast), ("0.5", total), ("+Inf", total)):
+            inputs[series("laila_call_seconds_bucket", pod="n0", kind=kind, le=bound)] = f"0+{count}x30"
+    assert_alerts(tmp_path, inputs, 30, alerts, "tested")
 
 
 def test_a_wrong_secret_is_reported_and_a_tcp_health_check_is_not(cluster: Monitored) -> None:

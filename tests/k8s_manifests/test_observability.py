@@ -165,7 +165,10 @@ def test_every_metric_of_ours_is_on_the_dashboard(
     """Or it is named here with the reason why not."""
     elsewhere = {
         "laila_peer_links",  # for the alerts; laila_links includes these links
-        "laila_request_seconds_sum",  # its buckets are there
+        "laila_call_seconds_sum",  # its buckets are there
+        "laila_call_seconds_count",
+        "laila_request_seconds_bucket",  # laila_call_seconds has those of applications, by kind
+        "laila_request_seconds_sum",
         "laila_request_seconds_count",
     }
     shown = set(re.findall(r"\blaila_\w+", json.dumps(dashboard(observability)["panels"])))

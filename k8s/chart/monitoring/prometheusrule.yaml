@@ -113,6 +113,15 @@ spec:
           annotations:
             summary: "more than 5% of the requests to {{ $labels.pod }} fail"
             action: "see laila_errors_total for the kinds of errors"
+        - alert: LailaCallsSlow
+          expr: |
+            histogram_quantile(0.9,
+              sum by (namespace, job, pod, kind, le) (rate(laila_call_seconds_bucket{job="laila"}[5m]))) > 0.25
+          for: 10m
+          labels: {severity: warning}
+          annotations:
+            summary: "more than 10% of the {{ $labels.kind }} calls at {{ $labels.pod }} take over 250 ms"
+            action: "check the disks and the links of the nodes, or the pool's server; clients log where the time went"
         - alert: LailaVolumeFillsUp
           expr: |
             kubelet_volume_stats_available_bytes{persistentvolumeclaim=~"(state-)?laila-([0-9]+|shared)"}
