@@ -48,6 +48,7 @@ from laila.pools.base import Pool
 from laila.pools.schemes import server_kind
 from laila.replication.addresses import DEFAULT_POOL, NodesAddress, is_node
 from laila.servers.server_address import split, without_password
+from laila.system.call_log import CallLog
 from laila.system.closable import Closable
 from laila.system.display.prompt import Facts
 from laila.system.runtime import deadlines, reentry
@@ -85,6 +86,7 @@ def connect(
     secret: Secret | None = None,
     identity_dir: str | os.PathLike[str] | None = None,
     timeout: float = MAX_OUTAGE,
+    slow_call: float | None = None,
 ) -> Connection:
     """Return an application's client for the entries, locks, artifacts and tasks at one address.
 
@@ -110,13 +112,15 @@ def connect(
         identity_dir: A directory from `laila id`, for nodes whose access rules allow only certain ids. Any number of
             processes may use it at once. Its key also signs artifacts and results. Defaults to LAILA_IDENTITY_DIR.
         timeout: Seconds for which a call waits for the nodes or the server, as during a restart.
+        slow_call: Seconds from which a call is logged as a warning on the `laila` logger, or `math.inf` for never.
+            Defaults to LAILA_SLOW_CALL, or else 1.
 
     Raises:
-        BadConfig: There is no address, or it is invalid; nodes need a secret; `identity_dir` has no key; or the
-            directory has something other than an embedded store.
+        BadConfig: There is no address, or an argument is invalid; nodes need a secret; `identity_dir` has no key; or
+            the directory has something other than an embedded store.
         StorageError: The embedded store cannot be opened.
     """
-    return Connection(address, secret=secret, identity_dir=identity_dir, timeout=timeout)
+    return Connection(address, secret=secret, identity_dir=identity_dir, timeout=timeout, slow_call=slow_call)
 
 
 class AgentOptions(TypedDict, total=False):
@@ -141,6 +145,7 @@ class _Pickled(NamedTuple):
     secret_file: Path | None
     identity_dir: Path | None
     timeout: float
+    slow_call: float | None = None
 
 
 _connections: weakref.WeakValueDictionary[str, Connection] = weakref.WeakValueDictionary()
@@ -182,12 +187,15 @@ class Connection(MemoryApi, TableSource, Closable):
         secret: Secret | None = None,
         identity_dir: str | os.PathLike[str] | None = None,
         timeout: float = MAX_OUTAGE,
+        slow_call: float | None = None,
     ) -> None:
         self._uses_variable = address is None
         address = _checked_address(address)
         if isinstance(timeout, bool) or not isinstance(timeout, int | float) or not 0 < timeout < math.inf:
             raise BadConfig(f"timeout must be a positive number of seconds, not {timeout!r}")
         self.timeout = timeout
+        self._slow_call = slow_call
+        self._call_log: CallLog = CallLog(slow_call)
         self._given_address = address
         self._identity = client_identity(identity_dir)
         self._secret_file = secret.absolute() if isinstance(secret, Path) else None
@@ -321,7 +329,12 @@ class Connection(MemoryApi, TableSource, Closable):
         self.close()
         del _connections[self._token]
         Connection.__init__(
-            self, address, secret=secret, identity_dir=self._identity_dir, timeout=self.timeout
+            self,
+            address,
+            secret=secret,
+            identity_dir=self._identity_dir,
+            timeout=self.timeout,
+            slow_call=self._slow_call,
         )
         self._uses_variable = True
 
@@ -333,7 +346,14 @@ class Connection(MemoryApi, TableSource, Closable):
 
     def __reduce__(self) -> tuple[Callable[[_Pickled], Connection], tuple[_Pickled]]:  # type: ignore[override]
         return _unpickle, (
-            _Pickled(self._token, self.address, self._secret_file, self._identity_dir, self.timeout),
+            _Pickled(
+                self._token,
+                self.address,
+                self._secret_file,
+                self._identity_dir,
+                self.timeout,
+                self._slow_call,
+            ),
         )
 
     def _require_open(self) -> None:
@@ -352,7 +372,7 @@ class Connection(MemoryApi, TableSource, Closable):
                 self._nodes_address, self._keyring, self._identity, self.timeout, self._last_route
             )
             self._last_route = route
-        dispatcher = Dispatcher(route, self.timeout)
+        dispatcher = Dispatcher(route, self.timeout, self._call_log)
         connected.add(dispatcher)
         rest_before_fork(_rest_all)
         at_exit_once(_finish_at_exit)
@@ -374,7 +394,9 @@ class Connection(MemoryApi, TableSource, Closable):
         if self._nodes_address is None:
             rest_before_fork(_rest_all)
             # A renewal needs a shorter timeout than the pool's, so locks have their own connection.
-            return connect_table(self._given_address, ttl=ttl, beside=self._pool)
+            service = connect_table(self._given_address, ttl=ttl, beside=self._pool)
+            service.table.call_log = self._call_log
+            return service
         settings = ServerSettings.parse(self.address, {"ttl": ttl})[0]
         return TableService(
             self._table(create=False), replace(settings, timeout=min(self.timeout, settings.timeout))
@@ -385,6 +407,11 @@ class Connection(MemoryApi, TableSource, Closable):
     def _table(self, *, create: bool) -> RetryingTable:
         self._require_open()
         rest_before_fork(_rest_all)
+        table = self._retrying_table(create=create)
+        table.call_log = self._call_log
+        return table
+
+    def _retrying_table(self, *, create: bool) -> RetryingTable:
         if self._nodes_address is None:
             assert self._pool is not None
             detached = RetryingTable(self._pool.table, create=create, timeout=self.timeout, is_detached=True)
@@ -510,6 +537,7 @@ def _unpickle(pickled: _Pickled) -> Connection:
                 secret=_if_present(pickled.secret_file),
                 identity_dir=_if_present(pickled.identity_dir),
                 timeout=pickled.timeout,
+                slow_call=pickled.slow_call,
             )
         return _unpickled[key]
 

@@ -42,6 +42,7 @@ from laila.agents.records import (
     failure_text,
     iso,
 )
+from laila.agents.registry import EXPIRED
 from laila.agents.tasks import MAX_RETRY_DELAY, Moment, Status, TaskState
 from laila.agents.wakeups import Watch
 from laila.agents.worker import AgentParts, RunSummary, Terminated, Work, Worker
@@ -60,6 +61,7 @@ from laila.errors import (
     UntrustedSigner,
 )
 from laila.stores.shared.store_locks import StoreLocks
+from laila.system.call_log import logged
 from laila.system.files.volume_verdict import VolumeGuard
 from laila.system.name_rules import check_name, check_name_prefix
 from laila.system.runtime.clock import SYSTEM, Clock
@@ -81,6 +83,9 @@ DEFAULT_RESULT_AGE = 86_400.0
 _MAX_AGE = 100 * 365 * 86_400.0
 _CLAIM_HEARTBEATS_PER_EXPIRY = 100
 """The most heartbeats per expiry that `claim_task` sends."""
+_MAX_WATCH = 300.0
+"""The longest expiry, in seconds, for which a removal waits to see whether an agent is alive."""
+_WATCH_MARGIN = 0.1
 _INTERRUPTIONS = (KeyboardInterrupt, GeneratorExit, Terminated)
 """The exceptions that say nothing about a task."""
 
@@ -223,6 +228,7 @@ class DistributedAgent(AgentDirectory):
     # -- registration and heartbeats ---------------------------------------------------------------------
 
     @_interruptible
+    @logged("register")
     def register(
         self, capabilities: Iterable[str] | None = None, metadata: Mapping[str, Any] | None = None
     ) -> dict[str, Any]:
@@ -268,6 +274,7 @@ class DistributedAgent(AgentDirectory):
         return self._registry.describe([stored])[0]
 
     @_interruptible
+    @logged("heartbeat")
     def heartbeat(self) -> None:
         """Keep this agent alive for another `expiry` seconds, and with it the claims of this process.
 
@@ -343,6 +350,7 @@ class DistributedAgent(AgentDirectory):
         return None if thread is None else thread.last_error
 
     @_interruptible
+    @logged("deregister")
     def deregister(self) -> None:
         """Release all tasks and end the registration, so that any key may register the id. Results stay. Idempotent.
 
@@ -459,10 +467,12 @@ class DistributedAgent(AgentDirectory):
         self._own_claim()
 
     @_interruptible
+    @logged("pending_tasks")
     def _look(self, task_ids: Collection[str], holders: Mapping[str, Claim]) -> dict[str, TaskState]:
         self._require_open()
         return self._tasks.look(task_ids, self.agent_id, holders)
 
+    @logged("pending_tasks")
     def pending_tasks(self, task_ids: Iterable[str]) -> list[str]:
         """Return the given tasks that have neither finished nor failed, in their order.
 
@@ -529,6 +539,7 @@ class DistributedAgent(AgentDirectory):
             raise
 
     @_interruptible
+    @logged("claim_task", "task_id")
     def _claim_for(self, claimant: object, task_id: str) -> bool:
         self._require_open()
         if self._tasks.was_taken(check_name("task", task_id)) or self._tasks.looks_finished(task_id):
@@ -582,6 +593,7 @@ class DistributedAgent(AgentDirectory):
         self._release_for_retry(check_name("task", task_id), error, 0.0)
 
     @_interruptible
+    @logged("release_task", "task_id")
     def _release_for_retry(self, task_id: str, error: BaseException | str | None, retry_delay: float) -> None:
         if not self._closed:  # closing has released all tasks
             self._release(task_id, error, retry_delay)
@@ -652,6 +664,7 @@ class DistributedAgent(AgentDirectory):
         return claim
 
     @_interruptible
+    @logged("publish_result", "task_id")
     def publish_result(self, task_id: str, result: Mapping[str, Any]) -> dict[str, Any]:
         """Durably publish this agent's result for a task. It cannot be changed, but may be published again.
 
@@ -692,6 +705,7 @@ class DistributedAgent(AgentDirectory):
     # -- cleaning up -------------------------------------------------------------------------------------
 
     @_interruptible
+    @logged("remove_task", "task_id")
     def remove_task(self, task_id: str) -> bool:
         """Durably remove one task with its result, whatever its age, unless a worker holds it.
 
@@ -722,6 +736,7 @@ class DistributedAgent(AgentDirectory):
         return bool(self._remove_named([check_name("task", task_id)]))
 
     @_interruptible
+    @logged("rerun_task", "task_id")
     def rerun_task(self, task_id: str) -> bool:
         """Discard a task's result or its failed attempts, so that it runs again, unless a worker holds it.
 
@@ -783,6 +798,7 @@ class DistributedAgent(AgentDirectory):
         self._notices.remove_until(now if horizon is None else min(now, horizon))
 
     @_interruptible
+    @logged("remove_tasks", "prefix")
     def remove_tasks(
         self, status: str | None = None, *, older_than: float | None = None, prefix: str | None = None
     ) -> list[str]:
@@ -859,6 +875,7 @@ class DistributedAgent(AgentDirectory):
 
         Their results stay readable. An agent that was only paused registers again with its next heartbeat.
         An untrusted agent is removed only if this agent has a secret, and that one had none.
+        If the server's clock was set back since an agent's last heartbeat, the call first waits for that one's expiry.
 
         Args:
             older_than: Spare the agents that were alive within this many seconds.
@@ -873,6 +890,7 @@ class DistributedAgent(AgentDirectory):
         """
         min_age = _check_seconds("older_than", older_than, 0.0, _MAX_AGE)
         self._remove_old_notices()
+        self._outwait_fast_clock(min_age)
         holders = {task["agent_id"] for task in self.tasks()}
         agents = self._registry.removable()
         self._leases.remove_expired({agent["agent_id"]: agent["expiry"] for agent in agents}, holders)
@@ -884,6 +902,21 @@ class DistributedAgent(AgentDirectory):
         if removed and self._summary is not None:
             self._summary.merge_all()
         return removed
+
+    def _outwait_fast_clock(self, min_age: float) -> None:
+        """Give the agents whose last heartbeats are from before a correction of the clock the time to send another."""
+        if not self._storage.is_remote:
+            return
+        expiries = [
+            agent["expiry"]
+            for agent in self._registry.all()
+            if agent["status"] == EXPIRED
+            and agent["age"] is None
+            and min_age <= agent["expiry"] <= _MAX_WATCH
+        ]
+        if expiries:
+            self._leases.begin_watching()
+            self._clock.local.sleep(max(expiries) + _WATCH_MARGIN)
 
     # -- closing -----------------------------------------------------------------------------------------
 

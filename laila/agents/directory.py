@@ -27,6 +27,7 @@ from laila.errors import (
     TaskFailed,
 )
 from laila.locks.callers import in_thread
+from laila.system.call_log import logged
 from laila.system.closable import Closable
 from laila.system.name_rules import check_name
 from laila.system.runtime import deadlines
@@ -106,6 +107,7 @@ class AgentDirectory(Closable):
         self.trust = trust
         storage = _open_storage(shared_path, trust, secret, clock, create=create)
         self._storage = storage
+        self._call_log = storage.call_log
         self.shared_path = storage.location
         self._clock = storage.clock
         self._registry = AgentRegistry(storage)
@@ -125,6 +127,7 @@ class AgentDirectory(Closable):
         """Raise StorageError if the directory has become unreachable. Every operation calls this first."""
         self._storage.require()
 
+    @logged("get_active_agents")
     def get_active_agents(self, capability: str | None = None) -> list[dict[str, Any]]:
         """Return the trusted agents whose last heartbeat is within their expiry.
 
@@ -148,6 +151,7 @@ class AgentDirectory(Closable):
         active.sort(key=itemgetter("agent_id"))
         return [agent for agent in active if capability is None or capability in agent["capabilities"]]
 
+    @logged("agents")
     def agents(self) -> list[dict[str, Any]]:
         """Return every agent, whatever its status, in the form of `get_active_agents`.
 
@@ -160,6 +164,7 @@ class AgentDirectory(Closable):
             known += self._summary.foreign_agents({agent["agent_id"] for agent in known})
         return sorted(known, key=itemgetter("agent_id"))
 
+    @logged("get_result", "task_id")
     def get_result(self, task_id: str) -> dict[str, Any] | None:
         """Return the first trusted result of a task, or None if there is no result yet.
 
@@ -179,6 +184,7 @@ class AgentDirectory(Closable):
         result = self._tasks.result(check_name("task", task_id))
         return None if result is None else self._describe([result])[0]
 
+    @logged("get_results", "task_id")
     def get_results(self, task_id: str) -> list[dict[str, Any]]:
         """Return every agent's result for a task, starting with the first one published.
 
@@ -187,6 +193,7 @@ class AgentDirectory(Closable):
         self._require_open()
         return self._describe(self._tasks.results(check_name("task", task_id)))
 
+    @logged("results")
     def results(self) -> list[dict[str, Any]]:
         """Return every result of every task, as `get_results` does but without the `result` key."""
         self._require_open()
@@ -194,6 +201,7 @@ class AgentDirectory(Closable):
         described = self._describe(result for task_id in tasks for result in self._tasks.results(task_id))
         return [{name: value for name, value in result.items() if name != "result"} for result in described]
 
+    @logged("tasks")
     def tasks(self) -> list[dict[str, Any]]:
         """Return every task that has been claimed or has a result.
 
@@ -207,7 +215,10 @@ class AgentDirectory(Closable):
             StorageError: The directory cannot be read.
         """
         self._require_open()
-        return self._tasks.describe_all()
+        storage = self._storage
+        return Tasks(
+            storage.logs, storage.signatures, self._leases.probably_alive, self._clock
+        ).describe_all()
 
     def _describe(self, results: Iterable[StoredResult]) -> list[dict[str, Any]]:
         described = [stored.describe() | {"registered": False} for stored in results]

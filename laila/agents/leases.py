@@ -79,6 +79,15 @@ class Leases:
                 alive[claim.lease] = LiveLease(beat, until)
         return alive
 
+    def probably_alive(self, claims: Collection[Claim]) -> dict[str, LiveLease]:
+        """Like `alive` for a listing, which cannot watch whether a lease from before a correction is still renewed."""
+        expiries = {claim.lease: claim.expiry for claim in claims}
+        return {
+            lease_id: lease
+            for lease_id, lease in self.alive(claims).items()
+            if not lease.beat.is_from_fast_clock(expiries[lease_id])
+        }
+
     def _alive_until(self, name: str, beat: Heartbeat, expiry: float, now: int) -> int | None:
         self._clock.advance_to(beat.at)
         age = (now - beat.at) / 1000
@@ -109,6 +118,10 @@ class Leases:
             if self._alive_until(name, beat, expiries[owner], now)
         ]
         return min(horizons, default=None)
+
+    def begin_watching(self) -> None:
+        """Read all leases, so that those from before a correction of the server's clock age from now on."""
+        self._read_all()
 
     def announce_release(self) -> None:
         """Wake the idle workers. Without this, they would find a free task only at their next look."""

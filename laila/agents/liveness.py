@@ -33,7 +33,7 @@ import threading
 import weakref
 import zlib
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from laila.errors import ArtifactNotFound, Closed, Denied, LailaError
@@ -357,6 +357,8 @@ class Heartbeat:
         held: For a lease, the `task_digest` of each task that its process holds.
         horizon: For a lease, the time from which on clean-up must spare finished tasks, or 0.
         expiry: For an agent, that of its registration in milliseconds. Readers skip the registrations of dead agents.
+        lead: The milliseconds by which its time was ahead of the server's clock when it was read. `at` is then the
+            time at which this process first saw it. It is not stored.
     """
 
     instance: str
@@ -365,6 +367,11 @@ class Heartbeat:
     held: frozenset[int] = frozenset()
     horizon: int = 0
     expiry: int = 0
+    lead: int = field(default=0, compare=False)
+
+    def is_from_fast_clock(self, expiry: float) -> bool:
+        """Whether the clock was set back by more than `expiry` seconds since, so that its age is unknown."""
+        return self.lead > expiry * 1000
 
     def encode(self) -> bytes:
         text = f"laila beat 1 {self.instance} {self.count:015d} {self.at:015d} {self.expiry:010d}"

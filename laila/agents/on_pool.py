@@ -73,6 +73,7 @@ class PoolStorage(AgentStorage):
         self, table: Table, trust: TrustSet, clock: Clock, opener: Callable[[], Table] | None
     ) -> None:
         self._table = table
+        self.call_log = table.call_log
         self.location = table.location
         self.argument = table.argument
         self.application = table.application
@@ -167,7 +168,7 @@ class _HeartbeatRows:
         now = self.clock.now()
         if latest > now:
             self.early.setdefault(beat, now)
-        return replace(beat, at=self.early.get(beat, latest))
+        return replace(beat, at=self.early.get(beat, latest), lead=max(0, beat.at - now))
 
     def write(self, name: str, beat: Heartbeat) -> None:
         summary = bytes([math.ceil(math.log(beat.expiry, _EXPIRY_STEP))]) if beat.expiry else b""

@@ -12,6 +12,7 @@ deregistered, was closed, or has sent no heartbeat within its expiry.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
@@ -41,6 +42,7 @@ from laila.errors import (
     StorageError,
     UntrustedSigner,
 )
+from laila.system.display.formatting import span
 from laila.system.name_rules import is_name, refuse_case_clash
 
 _ATTEMPTS = 5  # another process may register after an invalid file was moved to quarantine
@@ -180,7 +182,7 @@ class AgentRegistry:
                 descriptions.append(describe_agent(agent_id, status_of(found), str(found)))
             elif found is not None:
                 raise found
-        return descriptions + self.describe(stored)
+        return descriptions + self.describe(stored, is_listing=True)
 
     def active(self) -> list[dict[str, Any]]:
         """The active agents. Only those with a recent heartbeat have their registration read. Raises StorageError."""
@@ -194,12 +196,21 @@ class AgentRegistry:
         return [agent for agent in agents if agent["status"] == ACTIVE]
 
     def describe(
-        self, agents: list[SignedRegistration], last: _LastHeartbeats | None = None
+        self,
+        agents: list[SignedRegistration],
+        last: _LastHeartbeats | None = None,
+        *,
+        is_listing: bool = False,
     ) -> list[dict[str, Any]]:
-        """The agents with their status and the age of their `last` heartbeats. Raises StorageError."""
+        """The agents with their status and the age of their `last` heartbeats. Raises StorageError.
+
+        An agent whose last heartbeat is from before the server's clock was set back is active until this process has
+        seen no other for its expiry. A listing cannot watch that long, and calls it expired, without an age.
+        """
         not_gone = [agent.registration for agent in agents if agent.registration.status != GONE]
         agent_ids = [agent.agent_id for agent in not_gone]
-        ages = self._ages(agents, last or self._last_heartbeats(agent_ids))
+        last = last or self._last_heartbeats(agent_ids)
+        ages = self._ages(agents, last)
         expiries = [agent.expiry for agent in not_gone if ages[agent.agent_id] < agent.expiry]
         if expiries and self._clock.settle(max(expiries)):
             ages = self._ages(agents, self._last_heartbeats(agent_ids))
@@ -210,6 +221,13 @@ class AgentRegistry:
             age = ages[agent.registration.agent_id]
             status = ACTIVE if age < registration.expiry else EXPIRED
             status = GONE if registration.status == GONE else status
+            beat = last.by_agent.get(registration.agent_id)
+            if is_listing and status == ACTIVE and beat and beat.is_from_fast_clock(registration.expiry):
+                problem = (
+                    f"its last heartbeat is {span(beat.lead / 1000)} ahead of the store's corrected clock"
+                )
+                descriptions.append(describe_agent(registration.agent_id, EXPIRED, problem, agent))
+                continue
             times = {"age": round(age, 3), "last_seen": iso(wall - age)}
             descriptions.append(describe_agent(registration.agent_id, status, stored=agent) | times)
         return descriptions
@@ -224,10 +242,22 @@ class AgentRegistry:
         alive_at = {}
         for registration in (agent.registration for agent in agents):
             beat = None if registration.status == GONE else last.by_agent[registration.agent_id]
-            alive_at[registration.agent_id] = max(registration.at, 0 if beat is None else beat.at)
-        now = max([last.now, *alive_at.values()])
-        self._clock.advance_to(now)
+            registered_at = self._registered_at(registration, last.now)
+            alive_at[registration.agent_id] = max(registered_at, 0 if beat is None else beat.at)
+        now = last.now
+        if (
+            not self._storage.is_remote
+        ):  # a volume's clock never runs fast, so it has reached every stored time
+            now = max([now, *alive_at.values()])
+            self._clock.advance_to(now)
         return {agent_id: max(0, now - at) / 1000 for agent_id, at in alive_at.items()}
+
+    def _registered_at(self, registration: Registration, now: int) -> int:
+        """The time of a registration. If the server's clock was far ahead then, it is too long ago to count."""
+        expiry = math.ceil(registration.expiry * 1000)
+        if self._storage.is_remote and registration.at > now + expiry:
+            return now - expiry
+        return registration.at
 
     # -- writing, by an agent ----------------------------------------------------------------------------
 

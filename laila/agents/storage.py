@@ -14,6 +14,7 @@ from laila.agents.signatures import Signatures
 from laila.agents.task_logs import Record, TaskLogs, Wait
 from laila.errors import ArtifactError
 from laila.servers.store_argument import StoreArgument
+from laila.system.call_log import CallLog
 from laila.system.runtime.deadlines import Deadline
 
 
@@ -60,6 +61,7 @@ class AgentStorage(Protocol):
     logs: TaskLogs
     has_simulated_clock: bool = False
     """Whether a test advances the storage's time, which is then no sign of an outage."""
+    call_log: CallLog | None = None
     is_remote: bool
     """Whether each access is a request, so that a lease is checked only with each heartbeat."""
 

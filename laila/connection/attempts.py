@@ -95,4 +95,5 @@ def send_over(link: Link, name: str, call: Call, *, is_awaited: bool = False) ->
     if call.writes and call.thread != threading.main_thread().ident:
         link.has_bystanders = True
     timeout = call.deadline.ends - time.monotonic() + _LINK_MARGIN
+    call.trace.begin_request()
     link.submit(pack_call(op, pool, arguments), buffers, future, timeout, send=not is_awaited)

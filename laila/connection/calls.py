@@ -16,6 +16,8 @@ from laila.errors import LailaError
 from laila.net.futures import Future
 from laila.net.wire.messages import KEYS, MEMORIZE, WRITES
 from laila.pools.ids import resolve_ids
+from laila.system.call_log import WAIT, CallLog
+from laila.system.runtime.call_trace import QUEUE, CallTrace
 from laila.system.runtime.deadlines import Deadline
 
 if TYPE_CHECKING:
@@ -65,11 +67,14 @@ class Call:
         author: The thread or the asyncio task that has made a write or a listing.
         begin: Takes the first step of a series. The series has the place in the order, and the deadline, for all steps.
         step: The latest step of a series.
+        trace: Where its time went. A step shares that of its series or its update, and is not logged by itself.
+        is_awaited: Whether a thread waits for it without a timeout, and will log it.
     """
 
     __slots__ = (
         "_keys",
         "_owner",
+        "_unlogged",
         "activity",
         "arguments",
         "author",
@@ -81,6 +86,7 @@ class Call:
         "followers",
         "future",
         "has_own_timeout",
+        "is_awaited",
         "is_barrier",
         "is_cancelled",
         "is_listing",
@@ -94,6 +100,7 @@ class Call:
         "stage",
         "step",
         "thread",
+        "trace",
         "writes",
     )
 
@@ -105,6 +112,8 @@ class Call:
         deadline: Deadline,
         has_own_timeout: bool,
         begin: Callable[[], None] | None = None,
+        *,
+        step_of: Call | None = None,
     ) -> None:
         self._owner = owner
         self.future = future
@@ -142,6 +151,15 @@ class Call:
         self.activity: Activity | None = None
         self.replaced: ReplacedEntries | None = None
         self._keys: frozenset[str] | None = None
+        self.is_awaited = False
+        shared = future.trace if step_of is None else step_of.trace
+        if shared is None:
+            self.trace: CallTrace = CallTrace(QUEUE)
+            self._unlogged = [self.trace]
+        else:
+            self.trace = shared
+            self._unlogged = []
+            shared.enter(QUEUE)
         future.driver = self
 
     @property
@@ -181,6 +199,18 @@ class Call:
     def outcome(self) -> str:
         """What the error says of a call that is given up."""
         return "it may have run" if self.may_have_run else "it has not run"
+
+    def log_end(self, log: CallLog) -> None:
+        """Log a call that has ended. Its caller and the dispatcher may both do so, and only the first one counts."""
+        try:
+            trace = self._unlogged.pop()
+        except IndexError:
+            return
+        if log.may_write(trace):
+            future = self.future
+            verb = WAIT if self.is_wait else future.op.name.lower()
+            name = future.subject or next(iter(future.named), "")
+            log.write(trace, verb, name, future._error, len(future.named) if self.begin is None else 1)
 
     def must_follow(self, earlier: Call) -> bool:
         if earlier.is_wait or not (self.writes or earlier.writes):

@@ -46,8 +46,10 @@ from laila.net.network import drain_timeout
 from laila.net.transport.link import Link
 from laila.pools.backend import MAYBE_CHANGED, is_transient
 from laila.pools.base import Pool
-from laila.system.runtime import interrupts, reentry
+from laila.system.call_log import CallLog
+from laila.system.runtime import call_trace, interrupts, reentry
 from laila.system.runtime.activity import Activity
+from laila.system.runtime.call_trace import FAILOVER, QUEUE
 from laila.system.runtime.deadlines import GRACE, Deadline
 from laila.system.runtime.mutex import Flag
 
@@ -81,8 +83,9 @@ class _Habit(threading.local):
 class Dispatcher:
     """The calls of one process on one route. Thread-safe. Its thread ends when it is closed or freed."""
 
-    def __init__(self, route: Route, timeout: float) -> None:
+    def __init__(self, route: Route, timeout: float, log: CallLog) -> None:
         self.route = route
+        self._log = log
         self._timeout = timeout
         self._habit = _Habit()
         self._new: dict[Call, None] = {}
@@ -191,6 +194,7 @@ class Dispatcher:
             raise RuntimeError(f"{future.what} has started, but {reentry.REFUSAL}")
         if until is None:
             self._habit.waits = True
+            call.is_awaited = True
             if self._is_crowded(call):
                 if self._groups < _MAX_GROUPS or not self._is_awake:  # otherwise the end of a commit wakes it
                     self._wake()
@@ -202,6 +206,8 @@ class Dispatcher:
             future.block(until)
         if call.followers:
             self._wake()
+        if future.done:
+            call.log_end(self._log)
 
     def _is_crowded(self, call: Call) -> bool:
         """Whether this write had better share a commit with others, which costs less than one for each."""
@@ -220,6 +226,8 @@ class Dispatcher:
                 self._send_in_caller(call)
             elif pool.transactional:  # a server's client library may block where no deadline reaches
                 call.stage = _WITH_CALLER
+                call.trace.begin_request()
+                call_trace.make_current((call.trace,))
                 try:
                     value = attempts.run_on(pool, self.route.name, call)
                 except LailaError as error:
@@ -266,7 +274,9 @@ class Dispatcher:
         return True  # the dispatcher has seen it
 
     def take_step(self, series: Call, future: CallFuture, arguments: Any) -> None:
-        self._tell(self._take_step, series, Call(self, future, arguments, series.deadline, False))
+        self._tell(
+            self._take_step, series, Call(self, future, arguments, series.deadline, False, step_of=series)
+        )
 
     def cancel(self, call: Call) -> None:
         self._tell(self._cancel, call)
@@ -426,6 +436,8 @@ class Dispatcher:
         if not call.before and call.stage is Stage.BEHIND and call in self._calls:
             call.stage = Stage.READY
             self._ready.append(call)
+            if self._routeless_since is not None:
+                call.trace.enter(FAILOVER)
 
     def _follow(self, call: Call) -> None:
         """Learn when someone else completes the future."""
@@ -476,14 +488,18 @@ class Dispatcher:
                 self._failed(call, error)
         for link in links:
             link.share()
-        if is_routed:
-            self._routeless_since = None
-        else:
+        if not is_routed:
             self._note_no_route(now)
+        elif self._routeless_since is not None:
+            self._routeless_since = None
+            for call in ready:
+                call.trace.enter(QUEUE)
 
     def _note_no_route(self, now: float) -> None:
         if self._routeless_since is None:
             self._routeless_since = now
+            for call in self._ready:
+                call.trace.enter(FAILOVER)
         if (refusal := self.route.refusal()) is not None:
             while self._ready:
                 self._give_up(self._ready.popleft(), type(refusal)(**refusal.fields()))
@@ -502,7 +518,7 @@ class Dispatcher:
 
     def _read_before(self, write: Call, future: VersionedFuture) -> None:
         """Start a read in the turn of a write, which goes on when it has ended."""
-        read = Call(self, future, None, write.deadline, write.has_own_timeout)
+        read = Call(self, future, None, write.deadline, write.has_own_timeout, step_of=write)
         read.stage = Stage.BEHIND
         self._enter(read)
         self._put_behind(write, read)
@@ -513,6 +529,7 @@ class Dispatcher:
             call.activity = Activity()
         if call.is_wait:
             call.stage = Stage.POLLING
+            call.trace.begin_request()
             self._follow(call)
             attempts.start_waiting(pool, self.route.name, call, self._readers, _watched)
             return
@@ -526,6 +543,7 @@ class Dispatcher:
                     calls.append(other)
         for one in calls:
             one.stage = Stage.WITH_WORKER
+            one.trace.begin_request()
         self._with_workers.update(calls)
         self._busy_workers += 1
         self._groups += is_group
@@ -541,9 +559,11 @@ class Dispatcher:
         answers: dict[Call, Any] = {}
         try:
             if len(calls) > 1:
-                answers = _watched(first, partial(attempts.run_together, pool, calls))
+                answers = _watched(first, partial(_traced, calls, attempts.run_together, pool, calls))
             elif not first.future.done:
-                answers[first] = _watched(first, partial(attempts.run_on, pool, self.route.name, first))
+                answers[first] = _watched(
+                    first, partial(_traced, calls, attempts.run_on, pool, self.route.name, first)
+                )
         except Exception as error:  # the waiting caller gets the error
             failure = error
         for call, value in answers.items():
@@ -593,6 +613,7 @@ class Dispatcher:
             self._give_up(call, error)
             return
         self.route.note_failure(call, error)
+        call.trace.fail(error)
         call.error = error
         now = time.monotonic()
         call.deadline.advance(call.progressed_at)
@@ -629,6 +650,8 @@ class Dispatcher:
         """Remove a call that has ended, and let those behind it go on."""
         self._pausing.pop(call, None)
         self._sent_waits.discard(call)
+        if not call.is_awaited:
+            call.log_end(self._log)
         if (
             call.before or call not in self._calls
         ):  # in the middle of a queue, it stays for the sake of the order
@@ -761,6 +784,12 @@ def _watched(call: Call, work: Callable[[], Any]) -> Any:
     if call.activity is not None:
         return call.deadline.run_request(call.activity.run_to_end, work)
     return call.deadline.run_request(work)
+
+
+def _traced(calls: list[Call], work: Callable[..., Any], *arguments: object) -> Any:
+    """Run work for calls within `_watched`, so that its stations say where their time goes."""
+    call_trace.make_current([call.trace for call in calls])
+    return work(*arguments)
 
 
 def _require_room_for_wait(waiting: int, link: Link) -> None:

@@ -18,6 +18,7 @@ from laila.connection.retries import MAX_OUTAGE
 from laila.errors import BadConfig
 from laila.pools.schemes import DURABLE_SERVER_KINDS, open_server_pool, server_kind
 from laila.servers.server_address import split
+from laila.system.call_log import CallLog
 from laila.system.files.paths import local_path
 from laila.system.name_rules import check_application_name
 from laila.system.runtime.clock import SYSTEM, Clock
@@ -44,6 +45,7 @@ class TableSource(ABC):
     _embedded: EmbeddedAddress | None
     _keyring: Keyring | None
     _identity: Identity | None
+    _call_log: CallLog | None
 
     @abstractmethod
     def _table(self, *, create: bool) -> RetryingTable:
@@ -82,6 +84,11 @@ def _embedded_directory(storage: str | os.PathLike[str] | Pool) -> StoreDirector
 def identity_for(storage: Storage) -> Identity | None:
     """Return the key with which the stores and agents of a connection sign by default, if it has one."""
     return storage._identity if isinstance(storage, TableSource) else None
+
+
+def call_log_of(storage: Storage) -> CallLog | None:
+    """Return the log for the calls of a connection's stores. Other storage has none."""
+    return storage._call_log if isinstance(storage, TableSource) else None
 
 
 def split_application(address: str) -> tuple[str, str]:

@@ -18,7 +18,7 @@ from laila.coordination.survey import Survey
 from laila.coordination.table import ListedRow, RowWrite, SizedRow, StoredRow, Table, TableInfo
 from laila.errors import Closed, LailaError, OutcomeUnknown, StorageError, Unreachable
 from laila.pools.backend import MAYBE_CHANGED, is_transient, may_have_run
-from laila.system.runtime import deadlines, interrupts, reentry
+from laila.system.runtime import call_trace, deadlines, interrupts, reentry
 from laila.system.runtime.activity import stop_if_abandoned
 from laila.system.runtime.clock import SYSTEM, Clock
 from laila.system.runtime.deadlines import Deadline
@@ -124,9 +124,12 @@ class RetryingTable(Table):
         written = self._repeat(
             partial(self._table.put, key, version, value, summary), doubts, size=len(value)
         )
-        if written is not None or not doubts:
+        if written is not None:
             return written
-        return self._own_version(RowWrite(key, version, value, summary), doubts)
+        if doubts:
+            return self._own_version(RowWrite(key, version, value, summary), doubts)
+        call_trace.lose_race()
+        return None
 
     def is_revocable(self) -> bool:
         return self._table.is_revocable()
@@ -143,9 +146,12 @@ class RetryingTable(Table):
         doubts: list[LailaError] = []
         size = sum(len(write.value or b"") for write in writes)
         is_written = self._repeat(partial(self._table.write_all, writes), doubts, size=size)
-        if is_written or not doubts:
-            return is_written
-        return bool(self._own_version(writes[-1], doubts))
+        if is_written:
+            return True
+        if doubts:
+            return bool(self._own_version(writes[-1], doubts))
+        call_trace.lose_race()
+        return False
 
     def _own_version(self, write: RowWrite, doubts: list[LailaError]) -> str:
         """Return the version that an attempt without an answer has given its row. Raises Overwritten."""
@@ -209,6 +215,7 @@ class RetryingTable(Table):
         self._require_time(deadline, doubts)
         pauses = retry_pauses()
         while True:
+            call_trace.begin_request()
             try:
                 if self._must_create:
                     self._info = self._once(self._table.info, deadline)
@@ -224,11 +231,13 @@ class RetryingTable(Table):
                     ) from None
                 if is_transient(error):
                     self._failure = deadline.now(), str(error)
+                    call_trace.fail(error)
                 if not is_transient(error) or deadline.has_passed:
                     if doubts and not may_have_run(error):
                         raise OutcomeUnknown(f"{error}; {MAYBE_CHANGED}") from error
                     raise
             else:
+                call_trace.end_request()
                 self._failure = None
                 deadline.advance(deadline.now())
                 return result

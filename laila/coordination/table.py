@@ -38,6 +38,7 @@ from laila.errors import Busy, Closed
 from laila.servers.server_address import with_application
 from laila.servers.server_clock import ServerClock
 from laila.servers.store_argument import StoreArgument
+from laila.system.call_log import CallLog
 from laila.system.closable import Closable
 from laila.system.runtime import deadlines
 from laila.system.runtime.activity import stop_if_abandoned, wake_if_abandoned
@@ -127,6 +128,8 @@ class Table(Closable):
     """How a command reaches the table, if one can."""
     application = ""
     """The application whose part of a pool's table this is."""
+    call_log: CallLog | None = None
+    """That of the connection which has opened it, for the stores, agents and locks on it."""
 
     @property
     def whole(self) -> Table:

@@ -27,6 +27,7 @@ from laila.pools.entries import Entry, entry_without_payload, lends_buffers, pay
 from laila.pools.ids import split_reference
 from laila.pools.listing import listing, rows_from_wire
 from laila.system.memory import buffers
+from laila.system.runtime.call_trace import CallTrace
 
 
 class CallFuture(RequestFuture):
@@ -34,7 +35,7 @@ class CallFuture(RequestFuture):
 
     _unlisted = (
         "abandon answered answered_in_batch at_risk entries failed ids keep named op persist plural progressed "
-        "progressed_at long_poll read series service stored"
+        "progressed_at long_poll read series service stored subject trace"
     )
     __slots__ = (
         "_retained",
@@ -45,6 +46,8 @@ class CallFuture(RequestFuture):
         "named",
         "persist",
         "plural",
+        "subject",
+        "trace",
     )
 
     series: CallFuture | None = None
@@ -62,6 +65,10 @@ class CallFuture(RequestFuture):
         """The remembered entries, which own the answer's memory; empty if they will be asked for."""
         self.at_risk: Sequence[Entry] = ()
         """The entries of a write that must first be compared with those that they replace; see replaced_fields.py."""
+        self.subject: str | None = None
+        """For the log: the prefix or the first nickname, if `named` does not have it."""
+        self.trace: CallTrace | None = None
+        """That of the update of which this call is a step."""
         self.plural = plural
         self.persist = persist
         self.keep: Callable[[CallFuture, list[Encoded]], None] | None = None

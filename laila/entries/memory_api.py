@@ -65,7 +65,9 @@ from laila.pools.ids import (
 from laila.pools.listing import check_prefix
 from laila.pools.manifest_index import inner_key, list_record, manifest_reference
 from laila.pools.prefixes import check_removable
+from laila.system.call_log import CallLog
 from laila.system.display.prompt import HtmlRepr
+from laila.system.runtime.call_trace import CallTrace
 
 if TYPE_CHECKING:
     from laila.pools.base import Pool
@@ -107,6 +109,9 @@ class MemoryApi(HtmlRepr, ABC):
     `dst_policy` and `policy_id` for `policy`. An invalid argument raises BadValue immediately, and an unknown `policy`
     raises UnknownPeer. All other errors are raised by the future.
     """
+
+    _call_log: CallLog | None = None
+    """Only a connection has one."""
 
     def memorize(
         self,
@@ -156,6 +161,7 @@ class MemoryApi(HtmlRepr, ABC):
             replacing = [entry for entry in given if request.conditions[entry.global_id] is not None]
             future = self._start_versioned(request, None, place, _at_risk(replacing))
             future.named = list(request.conditions)
+            future.subject = given[0].nickname
             future.plural = plural
             future.count = len(request.conditions)
             return future
@@ -174,6 +180,7 @@ class MemoryApi(HtmlRepr, ABC):
             and entry._untraceable is None
         ):
             future = CallFuture(MEMORIZE, [entry.global_id], False)  # the most frequent case
+            future.subject = entry.nickname
             return node._start(future, store, (future.ids, [entry.record]))
         given, plural = _entries(args, entries)
         ids = []
@@ -184,6 +191,8 @@ class MemoryApi(HtmlRepr, ABC):
                 records.append(record)
         future = CallFuture(MEMORIZE, ids, plural)
         future.at_risk = _at_risk(given)
+        if given:
+            future.subject = given[0].nickname
         if len(ids) != len(given):
             future.named = [entry.global_id for entry in given]
             future.count = len(given)
@@ -445,7 +454,9 @@ class MemoryApi(HtmlRepr, ABC):
         if prefix is None:
             return node._start(CallFuture(KEYS, (), True), store, None)
         check_prefix(prefix)
-        return node._start(ListingFuture(KEYS, (), True), store, str(prefix))
+        future = ListingFuture(KEYS, (), True)
+        future.subject = str(prefix)
+        return node._start(future, store, future.subject)
 
     def update(
         self,
@@ -634,9 +645,14 @@ class MemoryApi(HtmlRepr, ABC):
         reference = _one_key(key, None, "update")
         node = node._pinned()
         place = id(node), pool if isinstance(pool, str) else id(pool)
-        send = partial(node._send, pool, None)
+        trace = CallTrace()
+        send = partial(node._send, pool, None, trace=trace)
         named = key if isinstance(key, Entry) else reference
-        return updating(send, place, named, function, Default(default, ttl), timeout)
+        steps = updating(send, place, named, function, Default(default, ttl), timeout, trace)
+        if node._call_log is None:
+            return steps
+        nickname = key.nickname if isinstance(key, Entry) else None
+        return node._call_log.follow(trace, "update", nickname or reference, steps)
 
     def _watching(
         self,
@@ -717,6 +733,7 @@ class MemoryApi(HtmlRepr, ABC):
         kind: Callable[[VersionedRequest, str | None], VersionedFuture] = VersionedFuture,
         at_risk: Sequence[Entry] = (),
         timeout: float | None = None,
+        trace: CallTrace | None = None,
     ) -> VersionedFuture:
         """Start a call that no `guarantee` block waits for, since a conflict within `update` is not a failure."""
         if pool is not None and (type(pool) is not str or not pool):
@@ -724,6 +741,7 @@ class MemoryApi(HtmlRepr, ABC):
         future = kind(request, nickname)
         future.at_risk = at_risk
         future.timeout = timeout
+        future.trace = trace
         try:
             self._call_versioned(future, pool)
         except LailaError as error:

@@ -124,6 +124,7 @@ def _send_page(source: Source, request: VersionedRequest) -> VersionedFuture:
 def list_pages(node: Any, pool: Any, request: VersionedRequest) -> CallFuture:
     """Start `keys` with a limit or a position."""
     future = ListingFuture(KEYS, (), True)
+    future.subject = request.key
 
     def steps() -> Steps[list[Any]]:
         rows: list[Any] = []
@@ -141,6 +142,7 @@ def list_pages(node: Any, pool: Any, request: VersionedRequest) -> CallFuture:
 def read_pages(node: Any, pool: Any, request: VersionedRequest) -> CallFuture:
     """Start `remember` with a prefix."""
     future = CallFuture(REMEMBER, [], True)
+    future.subject = request.key
 
     def steps() -> Steps[list[Encoded]]:
         records: dict[str, Encoded] = {}

@@ -49,6 +49,7 @@ from laila.pools.backend import is_transient
 from laila.pools.entries import Entry, check_ttl, removal, variable
 from laila.pools.ids import resolve_global_id, without_scope
 from laila.pools.operations import outcome_unknown
+from laila.system.runtime.call_trace import QUEUE, CallTrace
 from laila.system.runtime.exits import is_left_at_exit
 from laila.system.runtime.interrupts import raise_signal_behind
 from laila.system.runtime.timers import call_later
@@ -276,6 +277,7 @@ def updating(
     function: Callable[[Any], Any],
     default: Default,
     timeout: float | NotGiven | None,
+    trace: CallTrace,
 ) -> Steps[Entry]:
     """The steps of `update` in the pool that `place` stands for."""
     if not callable(function):
@@ -289,8 +291,9 @@ def updating(
         send = partial(_send_until, send, deadline)
     key = named.global_id if isinstance(named, Entry) else named
     with Turn((place, key)) as turn:
+        trace.enter(QUEUE)
         yield from turn.awaiting(deadline)
-        entry = yield from _attempting(send, key, named, function, default, deadline)
+        entry = yield from _attempting(send, key, named, function, default, deadline, trace)
     if entry is None:
         raise ConditionFailed(
             f"nothing was stored: other writers kept changing {key} for {seconds:g} s; "
@@ -310,6 +313,7 @@ def _attempting(
     function: Callable[[Any], Any],
     default: Default,
     deadline: float,
+    trace: CallTrace,
 ) -> Steps[Entry | None]:
     """Only ConditionFailed leads to another attempt: it proves that nothing was stored. None follows the last one."""
     from laila.system.runtime.jitter import jitter  # `import laila` does not need `random`
@@ -319,6 +323,7 @@ def _attempting(
         started = time.monotonic()
         patience = min(max(0.0, deadline - started), _MAX_TURN_WAIT)
         yield (read := _unlogged(send(VersionedRequest(READ, key, seconds=patience))))
+        trace.end_request()
         if isinstance(read.exception, EntryNotFound) and default.data is not NOT_GIVEN:
             # Through an entry, so that a function that changes its argument gets a fresh default in each attempt.
             data = function(variable(default.data, history=False)._writable_data())
@@ -332,6 +337,7 @@ def _attempting(
         if not isinstance(write.exception, ConditionFailed):
             write.wait()
             return entry._at_version(write._version)
+        trace.lose_race()
         now = time.monotonic()
         if now >= deadline:
             return None

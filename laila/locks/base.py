@@ -40,6 +40,7 @@ from laila.locks.callers import (
     shares_thread,
     turns,
 )
+from laila.system.call_log import LOCK, CallLog, run_logged
 from laila.system.closable import Closable
 from laila.system.name_rules import check_name
 from laila.system.runtime import forks
@@ -419,6 +420,11 @@ class Lock(_BlockManager):
             raise
 
     def _acquire(self, deadline: Deadline, shared: bool, purpose: str) -> Hold | None:
+        service = self.service
+        acquire = partial(self._acquire_despite_outage, deadline, shared, purpose)
+        return run_logged(service._call_log, service._verb, self.name, acquire)
+
+    def _acquire_despite_outage(self, deadline: Deadline, shared: bool, purpose: str) -> Hold | None:
         """Ask the service, and again during an outage for its `max_outage`, or for a timeout of the caller's own."""
         service = self.service
         if not service.max_outage:
@@ -582,6 +588,9 @@ class LockService(Closable):
     _unlisted = "check_grace leave_to_parent require_open"
     _where: str
     """The directory or the server, without a login."""
+    _call_log: CallLog | None = None
+    _verb = LOCK
+    """What the log calls an attempt to acquire a lock."""
     max_outage = 0.0
     """Seconds for which acquiring a lock is tried again while the service is unavailable."""
 

@@ -22,6 +22,7 @@ import contextlib
 import math
 import os
 from collections.abc import Sequence
+from functools import partial
 from queue import Empty, SimpleQueue
 from typing import ClassVar, Literal, cast
 
@@ -35,6 +36,7 @@ from laila.coordination.lock_queue import (
     MAX_CALLS,
     NAMED_LOCKS,
     REVOCATION_GRACE,
+    HeldBackAnswers,
     LockAnswers,
     LockCall,
     LockRequest,
@@ -60,8 +62,9 @@ from laila.locks.lock_server import ServerSettings
 from laila.pools.backend import is_transient
 from laila.pools.base import Pool
 from laila.pools.schemes import server_kind
+from laila.system.call_log import run_logged
 from laila.system.files.reserve import is_full
-from laila.system.runtime import deadlines
+from laila.system.runtime import call_trace, deadlines
 from laila.system.runtime.backoff import doubling
 from laila.system.runtime.clock import SYSTEM, Clock
 from laila.system.runtime.interrupts import raise_signal_behind
@@ -154,7 +157,8 @@ class TableHold(LeasedHold):
 
     def remove(self, timeout: float) -> None:
         action: Literal["release", "withdraw"] = "release" if self._is_granted else "withdraw"
-        self.service.ask([replace(self.call, action=action, in_doubt=self.in_doubt)], timeout)
+        ask = partial(self.service.ask, [replace(self.call, action=action, in_doubt=self.in_doubt)], timeout)
+        run_logged(self.service.table.call_log, "unlock", self.name, ask)
 
     def loss_in(self, request: LockRequest | None) -> str:
         """Return why the lock is no longer held, given the table's answer about this request; "" while it is."""
@@ -204,6 +208,7 @@ class TableService(LockService):
     ) -> None:
         super().__init__(node, clock)
         self.table = table
+        self._call_log = table.call_log
         self._where = table.location
         self.settings = settings
         self._space = space
@@ -238,7 +243,8 @@ class TableService(LockService):
         return self.leases.acquire(TableHold(self, lock, deadline, shared, purpose), deadline)
 
     def _inspect(self, lock: Lock) -> tuple[Holder | None, str]:
-        (first,) = self.ask_for_caller([LockCall("inspect", self.key_of(lock))])
+        ask = partial(self.ask_for_caller, [LockCall("inspect", self.key_of(lock))])
+        (first,) = run_logged(self._call_log, "holder", lock.name, ask)
         if first is None or first.token is None:
             return None, ""
         node, host, pid, purpose = first.requester
@@ -272,6 +278,8 @@ class TableService(LockService):
                 return deadlines.Deadline(left, 0.0).run(self._attempt, calls, deadline, waiter)
             except LailaError as error:
                 raise_signal_behind(error)
+                if is_transient(error):
+                    call_trace.fail(error)
                 # An attempt that the deadline has cut short says less than the one before it.
                 if cause is None or self.clock.boot() < deadline or not is_transient(error):
                     cause = error
@@ -320,6 +328,7 @@ class TableService(LockService):
         try:
             if waiter is not None:
                 waiter.in_doubt = True
+            call_trace.begin_request()
             submissions.append(self.table.submit_lock_calls(calls, outcomes.put))
             while (now := self.clock.boot()) < deadline:
                 try:
@@ -328,10 +337,13 @@ class TableService(LockService):
                     )
                 except Empty:
                     if waiter is not None and waiter.has_given_up:
+                        call_trace.blame_holder()
                         raise _GivenUpError from None
                     if self.clock.boot() >= overdue_at:
                         overdue_at = self.clock.boot() + patience * len(submissions)
                         if request_context().run(submissions[-1].reroute):
+                            call_trace.fail()
+                            call_trace.begin_request()
                             with contextlib.suppress(LailaError):  # the earlier ones may yet be answered
                                 submissions.append(
                                     self.table.submit_lock_calls(_without_waiting(calls), outcomes.put)
@@ -340,6 +352,9 @@ class TableService(LockService):
                 if isinstance(outcome, LockAnswers):
                     if waiter is not None and len(submissions) == 1:
                         waiter.in_doubt = was_in_doubt
+                    if isinstance(outcome, HeldBackAnswers):
+                        call_trace.blame_holder()
+                    call_trace.end_request()
                     return outcome.requests
                 failures += 1
                 if failures == len(submissions):
@@ -355,6 +370,7 @@ class StoreTableService(TableService):
     """The locks that a store takes in its own table. A wait outlasts an outage, and the table stays the store's."""
 
     ask_for_caller = TableService.ask_persistently
+    _verb = "edit"  # unlike the wait for a named lock, that for another writer makes a call slow
 
     def hold(
         self, name: str, timeout: float | None, purpose: str, *, shared: bool = False

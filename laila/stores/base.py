@@ -18,6 +18,7 @@ from laila.errors import ArtifactNotFound, BadValue
 from laila.locks.callers import in_thread
 from laila.stores import retention
 from laila.stores.expiry_sweep import Expiring, ExpirySweep, remove_all_expired
+from laila.system.call_log import CallLog, logged
 from laila.system.closable import Closable
 from laila.system.name_rules import check_name, check_name_prefix
 from laila.system.runtime import deadlines
@@ -70,7 +71,9 @@ class Store(Closable):
 
     _engine: Engine
     _clock = SYSTEM
+    _call_log: CallLog | None = None
 
+    @logged("save", "name")
     def save(
         self, name: str, artifact: Artifact, *, exclusive: bool = False, ttl: float | None = None
     ) -> Version:
@@ -112,6 +115,7 @@ class Store(Closable):
         expires = None if ttl is None else retention.check_ttl(ttl) + self._engine.time()
         return self._save(name, artifact, exclusive=exclusive, expires=expires)
 
+    @logged("load", "name")
     def load(self, name: str, *, version: int | None = None) -> Artifact:
         """Return the latest version of an artifact, or an earlier one, fully verified.
 
@@ -140,6 +144,7 @@ class Store(Closable):
             return self._engine.load(name)
         return self._load_version(name, version, partial(self._engine.load, name))
 
+    @logged("revert", "name")
     def revert(self, name: str, version: int) -> Version:
         """Save the items of an earlier version as the next version, and return that. Raises like `load` and `save`.
 
@@ -181,6 +186,7 @@ class Store(Closable):
         with self._engine.edit(name, create=create) as artifact:
             yield artifact
 
+    @logged("add", "name")
     def add(
         self, name: str, text: str, title: str | None = None, metadata: Mapping[str, Any] | None = None
     ) -> str:
@@ -189,6 +195,7 @@ class Store(Closable):
             item_id = artifact.add_text(text, title=title, metadata=metadata)
         return item_id
 
+    @logged("remove", "name")
     def remove(self, name: str, *, missing_ok: bool = False) -> None:
         """Remove an artifact with all its versions, durably, even a damaged one.
 
@@ -210,6 +217,7 @@ class Store(Closable):
             if not missing_ok:
                 raise
 
+    @logged("prune")
     def prune(self) -> list[str]:
         """Free the space of expired artifacts, and return their names. Raises like `remove`.
 
@@ -220,11 +228,13 @@ class Store(Closable):
         self._engine.remove_leftovers()
         return remove_all_expired(self._engine)
 
+    @logged("exists", "name")
     def exists(self, name: str) -> bool:
         """Return whether an artifact has this name, without verifying it."""
         self._check(name)
         return self._engine.exists(name)
 
+    @logged("names", "prefix")
     def names(self, prefix: str = "") -> list[str]:
         """Return the sorted names of the artifacts that begin with `prefix`, without verifying them."""
         self._require_open()
@@ -237,6 +247,7 @@ class Store(Closable):
         expired = set(self._engine.expired(expiring))
         return [name for name in names if name not in expired]
 
+    @logged("version", "name")
     def version(self, name: str) -> Version | None:
         """Return the number, root and time of the latest version. Raises like `load`.
 
@@ -246,6 +257,7 @@ class Store(Closable):
         self._check(name)
         return self._engine.version(name)
 
+    @logged("history", "name")
     def history(self, name: str) -> tuple[Version, ...]:
         """Return the versions of an artifact that `load` can return, oldest first. Raises like `load`."""
         self._check(name)

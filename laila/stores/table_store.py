@@ -60,6 +60,7 @@ from laila.stores.keys import StoreKeys
 from laila.stores.rollback_guard import HighWaterMark
 from laila.stores.rows import VersionSummary, key_of
 from laila.stores.table_guard import TableGuard
+from laila.system.call_log import logged
 from laila.system.name_rules import refuse_case_clash
 
 _unanswered = WeakKeyDictionary[Artifact, str]()
@@ -116,6 +117,8 @@ class TableStore:
         self._keep = keep
         self._expiry = ExpiryRows(table)
         self.table = table
+        self._call_log = table.call_log
+        """For the load and the save of an edit. They are logged apart, since the program's block lies between."""
         self.keys = keys
         self._timeout = timeout
         settings = ServerSettings(ttl=timeouts.LEASE, prefix="")
@@ -129,6 +132,7 @@ class TableStore:
         self._edit_locks.close()
         self._save_locks.close()
 
+    @logged("load", "name")
     def load(self, name: str) -> Artifact:
         floor = None if self._guard is None else self._guard.floor(name)
         artifact = self.verified(name, self.row(name).value)
@@ -223,6 +227,7 @@ class TableStore:
             ) as edited:
                 yield edited
 
+    @logged("save", "name")
     def save(
         self,
         name: str,

@@ -137,6 +137,7 @@ def run(
         "HOME": str(tmp_path),
         "DOCKER_CONFIG": os.environ.get("DOCKER_CONFIG", str(Path.home() / ".docker")),
         "LAILA_LAB_HOME": str(scratch / "labs"),
+        "LAILA_SLOW_CALL": "inf",  # a busy machine would write warnings
         "LAILA_LAB_SETTLE": os.environ["LAILA_LAB_SETTLE"],
         **fixture.get("environment", {}),
         **variables,

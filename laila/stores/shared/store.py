@@ -15,7 +15,15 @@ from typing import TYPE_CHECKING
 
 from laila.artifacts import Artifact, TrustSet, create_maif
 from laila.artifacts.signing import agent_id_of
-from laila.connection.opening import Storage, TableSource, directory_of, identity_for, open_table, secret_for
+from laila.connection.opening import (
+    Storage,
+    TableSource,
+    call_log_of,
+    directory_of,
+    identity_for,
+    open_table,
+    secret_for,
+)
 from laila.errors import ArtifactNotFound, BadValue, Closed
 from laila.net.limits import GIB
 from laila.stores import retention
@@ -25,6 +33,7 @@ from laila.stores.shared.certificate_file import CertificateFile
 from laila.stores.shared.on_volume import OnVolume
 from laila.stores.shared.publisher import some_signers
 from laila.stores.shared.store_directory import StoreDirectory
+from laila.system.call_log import logged
 from laila.system.files.durable_files import cache_home
 from laila.system.files.paths import local_path
 from laila.system.runtime.activity import stop_if_abandoned
@@ -129,6 +138,7 @@ class SharedArtifactStore(Store):
 
         self._open_pool = open_pool
         self._source = shared_path
+        self._call_log = call_log_of(shared_path)
         if not isinstance(shared_path, TableSource):  # a connection contacts nothing until the first call
             self._opened = open_pool()
 
@@ -193,6 +203,7 @@ class SharedArtifactStore(Store):
         with self._engine.reading(name) if mode == "r" else self._engine.writing(name) as path:
             yield str(path)
 
+    @logged("create", "name")
     def create(
         self,
         name: str,
@@ -226,6 +237,7 @@ class SharedArtifactStore(Store):
         self.save(name, artifact, exclusive=exclusive, ttl=ttl)
         return self._engine.location_of(name)
 
+    @logged("load", "name")
     def load_cached(self, name: str) -> Artifact:
         """Return the latest version of an artifact, from the verified copy in the local cache if there is one.
 
