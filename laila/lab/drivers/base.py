@@ -38,6 +38,14 @@ class NodeState(enum.Enum):
     EXITED = "exited"
 
 
+class NodeChange(enum.Enum):
+    """What a driver has done to a node."""
+
+    STARTED = "started"
+    STOPPED = "stopped"
+    KILLED = "killed"
+
+
 ALIVE = (NodeState.RUNNING, NodeState.PAUSED)
 DOWN = (NodeState.ABSENT, NodeState.EXITED)
 
@@ -102,6 +110,8 @@ class Driver(abc.ABC):
         """What must not reach a run's directory. A driver adds the passwords in the user's files that it reads."""
         self.start_hooks: list[Callable[[], AbstractContextManager[None]]] = []
         """Context managers that are entered around every start of a node, so that faults can be reapplied."""
+        self.change_listeners: list[Callable[[str, NodeChange], None]] = []
+        """Functions that are called with a node's name as soon as the driver has started, stopped or killed it."""
         self._capabilities: Capabilities = {}
 
     def require[C: Capability](self, capability: type[C]) -> C:
@@ -318,12 +328,19 @@ def record(driver: Driver, **facts: Any) -> None:
 
 
 @contextmanager
-def starting_node(driver: Driver) -> Iterator[None]:
+def starting_node(driver: Driver, name: str) -> Iterator[None]:
     """Enter the driver's `start_hooks`. Every start of a node must happen inside this block."""
     with ExitStack() as stack:
         for hook in driver.start_hooks.copy():
             stack.enter_context(hook())
         yield
+        announce(driver, name, NodeChange.STARTED)
+
+
+def announce(driver: Driver, name: str, change: NodeChange) -> None:
+    """Tell the driver's `change_listeners`. Every stop and every kill of a node must call this."""
+    for listener in driver.change_listeners.copy():
+        listener(name, change)
 
 
 def topology_storage(driver: Driver, names: Collection[str]) -> list[DataDirectory]:

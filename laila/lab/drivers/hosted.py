@@ -22,7 +22,9 @@ from laila.lab.drivers.base import (
     Driver,
     ExitStatus,
     Files,
+    NodeChange,
     NodeState,
+    announce,
     require_state,
     starting_node,
 )
@@ -90,7 +92,7 @@ class HostedDriver(Driver):
     def start(self, name: str) -> None:
         require_state(self, name, DOWN, "start")
         argv = self._argv(name, launch.command(self.topology, name, self._layout(name)))
-        with starting_node(self):
+        with starting_node(self, name):
             self.request(name, "start", argv=argv, environment=self._environment(name))
 
     def stop(self, name: str, grace: float = 10.0) -> int:
@@ -100,6 +102,7 @@ class HostedDriver(Driver):
         self.request(name, "terminate")
         wait_until(lambda: self.state(name) is NodeState.EXITED, grace)
         self._kill(name)
+        announce(self, name, NodeChange.STOPPED)
         if (code := self.exit_status(name).code) is None:
             raise LabError(f"the exit code of {name} is unknown: its keeper process is gone")
         return code
@@ -107,6 +110,7 @@ class HostedDriver(Driver):
     def kill(self, name: str) -> None:
         require_state(self, name, ALIVE, "kill")
         self._kill(name)
+        announce(self, name, NodeChange.KILLED)
 
     def _kill(self, name: str) -> None:
         what = f"{name} to exit after SIGKILL"

@@ -1,12 +1,30 @@
-"""The events of a trial in its history, from which the report draws its timeline."""
+"""The events of a run in its history, from which the report draws its timeline."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 
 from laila.lab.checkers.verdict import Judgement, Verdict
+from laila.lab.drivers.base import Driver, NodeChange
 from laila.lab.faults.base import FaultRecord
 from laila.lab.history.record import History
+
+_EVENT_KINDS = {NodeChange.STARTED: "up", NodeChange.STOPPED: "down", NodeChange.KILLED: "kill"}
+
+
+@contextmanager
+def noting_node_changes(history: History, driver: Driver) -> Iterator[None]:
+    """Record each start, stop and kill of a node during the block, whoever asks the driver for it."""
+
+    def note(node: str, change: NodeChange) -> None:
+        history.event(_EVENT_KINDS[change], f"{node} was {change.value}", node=node)
+
+    driver.change_listeners.append(note)
+    try:
+        yield
+    finally:
+        driver.change_listeners.remove(note)
 
 
 def note_fault(history: History, record: FaultRecord) -> None:

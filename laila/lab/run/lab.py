@@ -35,6 +35,7 @@ from laila.lab.report.result import Promise, RunResult, StepResult
 from laila.lab.report.run_folder import ENVIRONMENT, HISTORY, SavedRun
 from laila.lab.run import fault_selection, persistent_labs, trial_steps
 from laila.lab.run.assertions import AssertionCollector
+from laila.lab.run.events import noting_node_changes
 from laila.lab.run.manual import ManualActions
 from laila.lab.run.node import Node, Nodes
 from laila.lab.run.plan import Plan, RunOptions
@@ -227,7 +228,10 @@ class LabController(Closable):
         evidence = None if report_if else directory
         opening = self._attach_steps(evidence) if self._started else self._start_steps(plan, evidence)
         cleanup = self._remove_step(directory) if last else self._detach_step(evidence)
-        with History(directory / HISTORY, self.driver.passwords) as history:
+        with (
+            History(directory / HISTORY, self.driver.passwords) as history,
+            noting_node_changes(history, self.driver),
+        ):
             context = open_context(self.driver, history, progress or self.progress, seed)
             runner = StepRunner(context)
             late_steps = self._late_steps if checks or plan.deferred else None

@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from typing import Protocol
 
@@ -20,6 +20,7 @@ from laila.lab.faults.schedule import FaultSpec, Schedule, schedule
 from laila.lab.faults.turn_runner import ScheduledFault, run_turn
 from laila.lab.history.record import History
 from laila.lab.report.run_folder import HISTORY
+from laila.lab.run.events import noting_node_changes
 
 _TRIAL_CALLBACKS = (
     "wait_ready",
@@ -55,6 +56,8 @@ class ManualActions:
         self.driver = driver
         self.history = History(driver.run.path / HISTORY, driver.passwords)
         """The history of the manual actions. It is copied to the output directory only if the test fails."""
+        self._recording = ExitStack()
+        self._recording.enter_context(noting_node_changes(self.history, driver))
         self.injected: list[ScheduledFault] = []
         self._stopped: dict[str, FaultRecord] = {}
         """The nodes that the test has killed or paused."""
@@ -70,6 +73,7 @@ class ManualActions:
 
     def close(self) -> None:
         """Stop the fault agents and close the history."""
+        self._recording.close()
         self.context.close_agents()
         self.history.close()
 
@@ -181,7 +185,7 @@ class ManualActions:
             trial.history.event("note", text[:300], node=name)
 
     def kill(self, name: str) -> None:
-        self.note("kill", "killed by the test", name)
+        self.note("note", "killed by the test", name)
         with self._stopping(name, "kill", "killed by the test"):
             self.context.close_clients(name)
             self.driver.kill(name)
@@ -197,7 +201,6 @@ class ManualActions:
             self.driver.start(name)
             if name not in fault_journal.affected(self.driver.run, fault_journal.KEEP_UNREADY):
                 self.context.wait_ready(name)
-        self.note("up", "started again on the same state", name)
 
     def resume(self, name: str) -> None:
         self.note("note", "resumed by the test", name)

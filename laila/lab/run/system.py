@@ -189,7 +189,6 @@ def start_nodes(context: StepContext) -> str:
     """Start all nodes before waiting for any, because a node may need the others to become ready."""
     for name in context.names:
         context.driver.start(name)
-        context.history.event("up", f"{name} started", node=name)
     context.set_status("waiting for nodes to be ready")
     context.each(context.session.wait_started)
     context.session.survey()

@@ -218,7 +218,10 @@ def _can_run_clients(context: StepContext, node: str) -> bool:
 
 
 def make_fault_context(context: StepContext, plan: Plan) -> FaultContext:
-    """Return the context for a trial's faults, which notes in the history when a node stops or starts."""
+    """Return the context for a trial's faults, which notes in the history when a node stops or starts.
+
+    The driver announces what it does itself. These notes cover the rest, such as a pod that its cluster replaces.
+    """
 
     def wait_ready(node: str) -> None:
         context.history.event("up", f"{node} started again", node=node)

@@ -226,9 +226,6 @@ class _Crash:
                 kill = Kill(faults, FaultSpec(Kill.kind, groups=((victim,),)))
                 until_restart.enter_context(fault_journal.injected(kill))
                 dead = time.monotonic()
-            session.history.event(
-                "kill", f"{victim} killed with SIGKILL under load", node=victim, at=self._killing
-            )
             session.detach(victim)
             self.seen = _detection_times(session, victim, self.survivors, self._killing)
             if self._has_call_in_flight:
@@ -240,7 +237,6 @@ class _Crash:
             time.sleep(0.5)  # some calls after all peers have seen the loss
             session.set_status(f"{victim} is dead and its peers know; starting it again")
             starting = time.monotonic()
-        session.history.event("up", f"{victim} started again on the same state", node=victim, at=starting)
         session.join(victim)
         session.wait_for_links(session.thresholds.heal_within, f" after {victim} was back", victim)
         moments = self._pausing, dead, starting, time.monotonic()
@@ -388,7 +384,6 @@ def stranger_is_refused(session: LailaSession) -> str:
         _check_not_listed(session, name)
 
     session.driver.start(name)
-    session.history.event("up", f"{name} started, with another secret", node=name)
     try:
         session.join(name)
         if laila_system(session.topology).is_deployment:
@@ -399,7 +394,6 @@ def stranger_is_refused(session: LailaSession) -> str:
     finally:
         session.detach(name)
     session.driver.stop(name, grace=5)
-    session.history.event("down", f"{name} stopped", node=name)
     _check_undisturbed(session, links_before)
     return f"refused {times} times, listed by no node; {len(ops)} operations succeeded meanwhile"
 

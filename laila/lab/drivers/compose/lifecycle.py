@@ -17,7 +17,7 @@ from functools import partial
 from typing import Any
 
 from laila.errors import LabError
-from laila.lab.drivers.base import DOWN, NodeState, require_state
+from laila.lab.drivers.base import DOWN, NodeChange, NodeState, announce, require_state
 from laila.lab.drivers.compose import file as compose_file
 from laila.lab.drivers.compose import health
 from laila.lab.drivers.compose.file import COMPLETED, HEALTHY, SERVICE_LABEL, STARTED
@@ -224,6 +224,7 @@ class OwnedServices(ContainerSource):
         else:
             in_parallel(self._cut_power, services)
         for name in nodes:
+            announce(self._driver, name, NodeChange.STOPPED if grace else NodeChange.KILLED)
             self._driver.refresh(name)
             self._were_ready.discard(name)
             self._restarts.pop(name, None)

@@ -18,7 +18,9 @@ from laila.lab.drivers.base import (
     Driver,
     ExitStatus,
     Files,
+    NodeChange,
     NodeState,
+    announce,
     require_state,
     starting_node,
     unsupported_reason,
@@ -116,7 +118,7 @@ class ContainerDriver(Driver):
     def launch(self, name: str, start: Callable[[], None]) -> None:
         """Start a node by calling `start`, inside the driver's start hooks."""
         self._addresses.drop(name)
-        with starting_node(self):
+        with starting_node(self, name):
             self.engine.request(f"start {name}", start)
             self._require_own_disk(name)
         self._local_clients.kill(name)
@@ -143,6 +145,7 @@ class ContainerDriver(Driver):
         else:
             stop_with(seconds)
         code = int(container.wait(timeout=30)["StatusCode"])
+        announce(self, name, NodeChange.STOPPED)
         self._addresses.drop(name)
         self._local_clients.kill(name)
         return code
@@ -151,6 +154,7 @@ class ContainerDriver(Driver):
         require_state(self, name, ALIVE, "kill")
         container = self.container(name)
         self.engine.request(f"kill {name}", lambda: container.kill("SIGKILL"))
+        announce(self, name, NodeChange.KILLED)
         what = f"{name} to exit after SIGKILL"
         wait_until(lambda: self.state(name) is NodeState.EXITED, 10.0, interval=0.02, what=what)
         self._addresses.drop(name)

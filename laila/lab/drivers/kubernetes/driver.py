@@ -19,7 +19,9 @@ from laila.lab.drivers.base import (
     ExitStatus,
     Files,
     NodeAddress,
+    NodeChange,
     NodeState,
+    announce,
     record,
     require_state,
     starting_node,
@@ -224,7 +226,7 @@ class KubernetesDriver(Driver):
 
     def start(self, name: str) -> None:
         """Start a node. It may already be running, because the cluster starts pods by itself."""
-        with starting_node(self):
+        with starting_node(self, name):
             self._containers.start(name)
 
     def wait_ready(self, name: str, timeout: float = 60.0) -> None:
@@ -234,6 +236,7 @@ class KubernetesDriver(Driver):
     def stop(self, name: str, grace: float = 10.0) -> int:
         self._sdk_output.save(name)
         code = self._containers.stop(name, grace)
+        announce(self, name, NodeChange.STOPPED if grace else NodeChange.KILLED)
         self._local_clients.kill(name)
         return code
 
