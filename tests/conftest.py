@@ -144,6 +144,37 @@ def window(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Browser]:
 
 
 @pytest.fixture(scope="session")
+def firefox_window(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Browser]:
+    from tests.support.firefox import Firefox, programs
+
+    if (paths := programs()) is None:
+        pytest.skip("firefox and geckodriver cannot be installed from conda-forge")
+    found = Firefox(tmp_path_factory.mktemp("firefox"), *paths)
+    yield found
+    found.close()
+
+
+@pytest.fixture
+def firefox(firefox_window: Browser) -> Iterator[Browser]:
+    """An empty window of Firefox."""
+    yield firefox_window
+    firefox_window.open("about:blank")
+    firefox_window.resize()
+
+
+@pytest.fixture(
+    params=[
+        pytest.param("browser", id="chromium", marks=pytest.mark.xdist_group("browser")),
+        pytest.param("firefox", marks=[pytest.mark.xdist_group("firefox"), pytest.mark.thorough]),
+    ]
+)
+def each_browser(request: pytest.FixtureRequest) -> Browser:
+    """An empty window of Chromium, and in a thorough run one of Firefox too."""
+    found: Browser = request.getfixturevalue(request.param)
+    return found
+
+
+@pytest.fixture(scope="session")
 def postgres_for_containers() -> Iterator[str]:
     """The address of a PostgreSQL server on this machine that containers can reach. It needs a running engine."""
     from tests.locks.servers import DurablePostgresServer, running

@@ -42,23 +42,29 @@ class Browser:
         self._root = f"http://127.0.0.1:{free_port()}"
         port = self._root.rpartition(":")[2]
         self._driver = subprocess.Popen(
-            ["chromedriver", f"--port={port}"],
+            [*self._driver_command(folder), f"--port={port}"],
             stdout=subprocess.DEVNULL,
             stderr=subprocess.DEVNULL,
             env=environment(),
         )
         self._session = ""
-        wait_until(self._is_up, "chromedriver")
+        try:
+            wait_until(self._is_up, "the browser's driver")
+            wanted = {"capabilities": {"alwaysMatch": self._capabilities(folder)}}
+            self._session = f"/session/{self._ask('POST', '/session', wanted)['sessionId']}"
+        except BaseException:
+            self.close()
+            raise
+
+    def _driver_command(self, folder: Path) -> list[str]:
+        return ["chromedriver"]
+
+    def _capabilities(self, folder: Path) -> dict[str, Any]:
         options = {
             "binary": shutil.which(_PROGRAM),
             "args": [*_FLAGS, f"--user-data-dir={folder / 'profile'}"],
         }
-        wanted = {
-            "capabilities": {
-                "alwaysMatch": {"browserName": "chrome-headless-shell", "goog:chromeOptions": options}
-            }
-        }
-        self._session = f"/session/{self._ask('POST', '/session', wanted)['sessionId']}"
+        return {"browserName": "chrome-headless-shell", "goog:chromeOptions": options}
 
     def _is_up(self) -> bool:
         try:
@@ -68,13 +74,14 @@ class Browser:
 
     def _ask(self, method: str, path: str, body: Any = None) -> Any:
         data = None if body is None else json.dumps(body).encode()
-        request = urllib.request.Request(self._root + path, data, method=method)  # noqa: S310  # our own driver
+        headers = {"Content-Type": "application/json"}
+        request = urllib.request.Request(self._root + path, data, headers, method=method)  # noqa: S310  # our own driver
         try:
             with urllib.request.urlopen(request, timeout=60) as answer:  # noqa: S310
                 return json.load(answer)["value"]
         except urllib.error.HTTPError as error:
             with error:
-                raise OSError(f"chromedriver refused {path}: {error.read()[:500]!r}") from None
+                raise OSError(f"the browser's driver refused {path}: {error.read()[:500]!r}") from None
 
     def open(self, url: str) -> None:
         """Go to the page and wait until it is loaded.

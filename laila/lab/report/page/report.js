@@ -8,6 +8,8 @@ const failures = campaign.failures ?? [];
 const MARK = {ok: "✔", failed: "✘", illegal: "✘", error: "!", skipped: "–", unknown: "?"};
 const shellWord = (text) => `'${text.replaceAll("'", "'\\''")}'`;
 const timeline = createTimeline($("timeline"), {...data, steps: result.steps});
+// Firefox's WebDriver sees only the window's properties, where this name would be the element with that id.
+window.timeline = timeline;
 
 function evidenceList(lines) {
   if (!lines.length) return null;

@@ -3,10 +3,11 @@
 
 const ROLE_ROW = 16;
 
-function layoutRoles(model, top) {
+function layoutRoles(model, top, narrow) {
   const rows = [];
   let y = top + (model.roles.length ? 6 : 0);
   for (const role of model.roles) {
+    if (narrow) y += ROLE_ROW;
     role.holders.forEach((holder, index) => {
       rows.push({...holder, role: role.name, first: index === 0, top: y});
       y += ROLE_ROW;
@@ -18,12 +19,15 @@ function layoutRoles(model, top) {
 
 function drawRoles(scene) {
   const {ctx, range, geometry, colours, xOf} = scene;
-  ctx.textAlign = "left";
   for (const row of geometry.roles.rows) {
+    // On a narrow screen few bars have room for their node's name.
+    if (geometry.narrow) drawRowLabel(scene, row.node, row.top + 11);
+    ctx.textAlign = "left";
     if (row.first) {
       ctx.fillStyle = colours.role;
-      ctx.font = FONT(geometry.narrow ? 12 : 14, 650);
-      ctx.fillText(row.role, 0, row.top + 12, geometry.left - 8);
+      ctx.font = FONT(14, 650);
+      if (geometry.narrow) ctx.fillText(row.role, 0, row.top - 4, geometry.width);
+      else ctx.fillText(row.role, 0, row.top + 12, geometry.left - 8);
     }
     ctx.font = FONT(11, 600);
     for (const span of row.spans.filter((one) => one.to >= range.from && one.from <= range.to)) {

@@ -9,7 +9,7 @@ const PEER_ROW = 12;
 const PAD = 12;
 const OVERVIEW_HEIGHT = 44;
 const NARROW = 640;
-const MAX_CAPTION_LINES = 3;
+const MAX_CAPTION_LINES = 5;
 const COLOURS = [
   ...["card", "ink", "soft", "line", "faint", "ok", "failed", "unknown"],
   ...["op", "refused", "open", "fault", "fault-ink", "alive", "link", "gap", "extra", "pick", "lost", "role"],
@@ -59,7 +59,7 @@ function layoutTimeline(model, width) {
   const left = narrow ? 68 : 132;
   const right = narrow ? 2 : 10;
   const steps = model.steps.some((step) => step.seconds > 0) ? STEPS : 0;
-  const roles = layoutRoles(model, AXIS + steps + (model.invalidOps.length ? 22 : 10));
+  const roles = layoutRoles(model, AXIS + steps + (model.invalidOps.length ? 22 : 10), narrow);
   let y = roles.bottom;
   const places = model.lanes.map((lane) => {
     const place = layoutLane(model, lane, y, narrow);

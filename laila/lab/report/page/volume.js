@@ -66,7 +66,7 @@
           ),
         ),
       );
-    table.classList.add("description");
+    table.classList.add("damage");
     place.append(
       el("h2", {}, "Damaged, forged and outdated files"),
       el(
