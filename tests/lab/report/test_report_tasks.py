@@ -109,7 +109,7 @@ def test_keys_work_after_a_button(page: Browser, run: Made) -> None:
 def test_a_key_in_a_menu_steps_and_leaves_the_menu_alone(page: Browser, run: Made) -> None:
     """Every entry of this menu begins with an n."""
     page.click_on("[name=client] [value='node3/register/0']")
-    assert page.run("return document.activeElement.name") == "client"
+    page.run("document.querySelector('[name=client]').focus()")  # Firefox's driver chooses without it
     page.press("n")
     assert is_selected(page, next(op for op in run.ops if op.client == "node3/register/0"))
     assert page.run("return document.activeElement.value") == "node3/register/0"
