@@ -10,7 +10,7 @@ Rules
 - Only 412 means that a condition is false. 409 means that another request overlapped, and that nothing was changed. The
   change is then made again, an upload in parts from its beginning.
 - A condition is used only after a probe has shown that the server keeps it, also when requests overlap.
-- A listing is only a hint (s3_listing.py).
+- A listing is only a hint (s3_listing.py). A bucket that cannot list from any name on is refused at the first write.
 - Some servers ignore `If-Match` in a DELETE, so deleting an expired entry could delete a newer one. There its object is
   replaced with a *tombstone* of one byte, which counts as no record.
 - An object's name has at most 255 bytes after the pool's prefix; a longer key is named by its hash.
@@ -34,14 +34,13 @@ import threading
 from bisect import bisect_right
 from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from http import HTTPStatus
-from itertools import islice
+from itertools import batched, islice
 from typing import Any, ClassVar
 from urllib.parse import quote, unquote, urlencode, urlsplit
 
 from laila.codec import Encoded
 from laila.coordination.survey import Survey
-from laila.errors import BadConfig, Corrupt, StorageError
+from laila.errors import BadConfig, Corrupt, LailaError, StorageError
 from laila.pools.applications import RecordPlace, survey_records
 from laila.pools.backend import (
     MAX_KEY_BYTES,
@@ -60,10 +59,10 @@ from laila.pools.backend import (
     remove_if,
     require_open,
 )
-from laila.pools.backends import s3_races
-from laila.pools.backends.s3_client import TEMPORARY_REFUSALS, new_client, retry_delay
+from laila.pools.backends import s3_errors, s3_races
+from laila.pools.backends.s3_client import new_client, retry_delay
 from laila.pools.backends.s3_listing import MAX_PARALLEL, Listed, ListingCheck, Skip, listing
-from laila.pools.backends.server import ServerBackend, ServerOptions, system_reason
+from laila.pools.backends.server import ServerBackend, ServerOptions
 from laila.pools.base import Pool, PoolCapabilities
 from laila.pools.expiry import recent_time
 from laila.pools.record_format import (
@@ -104,10 +103,8 @@ RACERS = 3
 MIN_PATIENCE = 0.2
 """The fewest seconds for which a request in a race waits for the others."""
 
-_ACCESS_ADVICE = "check the bucket, the credentials and their permissions"
 _DIGEST = "laila-digest"
 _CHANGED = ("PreconditionFailed", "412")
-_CONFLICT = "ConditionalRequestConflict"
 _CONFLICT_DELAY_SHARE = 0.1
 _UNKNOWN = ("NotImplemented", "501")
 _ABSENT = ("NoSuchKey", "NotFound", "404")
@@ -122,12 +119,6 @@ _PROBE_SUFFIX = ".probe"
 _PATIENCE_FACTOR = 5
 """A request in a race waits for the others this many times as long as a write takes."""
 _TIME_RESOLUTION = 1.0  # seconds, of the Date header and of the times in listings
-_REASONS = {
-    "AccessDenied": "EACCES", "InvalidAccessKeyId": "EACCES", "SignatureDoesNotMatch": "EACCES", "403": "EACCES",
-    "ExpiredToken": "EACCES", "NoSuchBucket": "ENOENT", "503": "EBUSY", "QuotaExceeded": "EDQUOT",
-    "XMinioStorageFull": "ENOSPC", "EntityTooLarge": "EFBIG", "InternalError": "EIO", "500": "EIO",
-    **dict.fromkeys(TEMPORARY_REFUSALS, "EBUSY"),
-}  # fmt: skip
 
 
 @dataclass(frozen=True, slots=True)
@@ -387,16 +378,28 @@ class S3Backend(ServerBackend, BatchRemoving, DatedListing, Searchable, Surveyed
 
     def clear(self) -> None:
         names = [listed["Key"] for listed in self._list(tombstones=True)]
-        with after_change(self), self._translate_errors("delete"):
-            for start in range(0, len(names), 1000):
-                group = [{"Key": name} for name in names[start : start + 1000]]
-                answer = self._client(once=True).delete_objects(
-                    Bucket=self.bucket, Delete={"Objects": group, "Quiet": True}
-                )
-                if errors := answer.get("Errors"):  # they come with status 200
-                    code = errors[0].get("Code", "EIO")
-                    problem = f"{len(errors)} objects were not deleted, such as {errors[0].get('Key')}"
-                    raise self._error("delete", problem, _REASONS.get(code, code), _ACCESS_ADVICE)
+        with after_change(self):
+            for group in batched(names, _PAGE, strict=False):
+                if not self._delete_at_once(group):
+                    self._each(lambda name: self._delete(name, {}), group)
+
+    def _delete_at_once(self, names: Sequence[str]) -> bool:
+        """Return False if the server has no such request, as Google Cloud Storage."""
+        from botocore.exceptions import ClientError
+
+        request = {"Objects": [{"Key": name} for name in names], "Quiet": True}
+        with self._translate_errors("delete"):
+            try:
+                answer = self._client(once=True).delete_objects(Bucket=self.bucket, Delete=request)
+            except ClientError as error:
+                if s3_errors.is_not_offered(error):
+                    return False
+                raise
+        if errors := answer.get("Errors"):  # they come with status 200
+            code = errors[0].get("Code", "EIO")
+            problem = f"{len(errors)} objects were not deleted, such as {errors[0].get('Key')}"
+            raise self._error("delete", problem, s3_errors.REASONS.get(code, code), s3_errors.ACCESS_ADVICE)
+        return True
 
     def keys(self) -> list[str]:
         return list(buffers.foreseen(self.keys_named(""), len))
@@ -612,11 +615,7 @@ class S3Backend(ServerBackend, BatchRemoving, DatedListing, Searchable, Surveyed
                     return request()
                 return None
             except StorageError as error:
-                is_temporary = error.executed == "no" and error.reason in (
-                    "EBUSY",
-                    "ECONNREFUSED",
-                    "ETIMEDOUT",
-                )
+                is_temporary = error.executed == "no" and error.reason in ("ECONNREFUSED", "ETIMEDOUT")
                 if error.reason == "EAGAIN" and error.executed == "no" and tries < CONFLICT_TRIES:
                     delay = _CONFLICT_DELAY_SHARE * retry_delay(tries)
                 elif is_temporary and tries < TRIES:
@@ -664,6 +663,8 @@ class S3Backend(ServerBackend, BatchRemoving, DatedListing, Searchable, Surveyed
             for parts in (False, True)[: 1 + large]:
                 if parts in self._supported:
                     continue
+                if not parts:
+                    self._require_listings()
                 try:
                     supported = self._probe_races(self.probe_conditions(parts), large=parts)
                 except StorageError as error:
@@ -676,8 +677,36 @@ class S3Backend(ServerBackend, BatchRemoving, DatedListing, Searchable, Surveyed
                 self._supported[parts] = supported
             return self._supported[large]
 
+    def _require_listings(self) -> None:
+        """Refuse a bucket that lists only whole directories, as AWS's directory buckets do."""
+        from botocore.exceptions import ClientError
+
+        start = self._prefix + _PROBE_PREFIX
+        with self._translate_errors("list"):
+            try:
+                self._client().list_objects_v2(Bucket=self.bucket, Prefix=start, StartAfter=start, MaxKeys=1)
+            except ClientError as error:  # a user who may not list can still swap
+                if s3_errors.is_not_offered(error):
+                    advice = "it must list names by any prefix and in order, so use a general purpose bucket"
+                    raise self._error("use", error, "EINVAL", advice) from None
+
     def probe_conditions(self, large: bool) -> _Conditions:
-        place = {"Bucket": self.bucket, "Key": self._probe_name()}
+        name = self._probe_name()
+        with self._removed_after_errors(name):
+            return self._try_conditions(name, large)
+
+    @contextlib.contextmanager
+    def _removed_after_errors(self, name: str) -> Iterator[None]:
+        try:
+            yield
+        except StorageError as error:
+            if error.reason not in ("ECONNREFUSED", "ETIMEDOUT"):
+                with contextlib.suppress(StorageError):  # a later probe removes it
+                    self._delete(name, {})
+            raise
+
+    def _try_conditions(self, name: str, large: bool) -> _Conditions:
+        place = {"Bucket": self.bucket, "Key": name}
 
         def put(**condition: str) -> bool:
             upload = functools.partial(self._upload, place["Key"], [b"probe"], condition, large=large)
@@ -739,7 +768,10 @@ class S3Backend(ServerBackend, BatchRemoving, DatedListing, Searchable, Surveyed
 
         def put(condition: dict[str, str]) -> str | None:
             body = secrets.token_bytes(16)  # an equal object would keep the ETag
-            return self._change("swap", lambda: self._upload(name, [body], condition, large=large), condition)
+            with self._removed_after_errors(name):
+                return self._change(
+                    "swap", lambda: self._upload(name, [body], condition, large=large), condition
+                )
 
         condition = {"IfMatch": form.format(put({}))} if form else {"IfNoneMatch": "*"}
         return _Race(
@@ -843,7 +875,7 @@ class S3Backend(ServerBackend, BatchRemoving, DatedListing, Searchable, Surveyed
             return self._each(run, range(len(items)))
 
     def _client(self, *, once: bool = False) -> Any:
-        """Return a boto3 client; with `once`, one that never repeats a request."""
+        """Return a boto3 client; with `once`, one that repeats only a request that was refused."""
         with self._client_lock:
             require_open(self)
             if once not in self._clients:
@@ -865,49 +897,22 @@ class S3Backend(ServerBackend, BatchRemoving, DatedListing, Searchable, Surveyed
         self, doing: str, *, once: bool = False, absent_is_none: bool = False, condition: Container[str] = ()
     ) -> Iterator[None]:
         """Translate boto's errors. A false `condition`, or with `absent_is_none` no object, only ends the block."""
-        from botocore.exceptions import (
-            BotoCoreError,
-            ClientError,
-            ConnectTimeoutError,
-            EndpointConnectionError,
-            HTTPClientError,
-            NoCredentialsError,
-        )
-
         self._require_own_store()
         try:
             yield
             report_progress(SYSTEM.now())
-        except ClientError as error:
-            if error.response.get("ResponseMetadata", {}).get("HTTPStatusCode") in (404, 412):  # an answer
+        except LailaError:
+            raise
+        except s3_errors.request_errors() as error:
+            if s3_errors.status_of(error) in (404, 412):  # an answer
                 report_progress(SYSTEM.now())
-            code = str(error.response.get("Error", {}).get("Code", ""))
+            code = s3_errors.code_of(error)
             if code in _ABSENT and (absent_is_none or "IfMatch" in condition):
                 return
             if code in _CHANGED and ("IfMatch" in condition or "IfNoneMatch" in condition):
                 return
-            reason = _REASONS.get(code) or code or "EIO"
-            advice = _ACCESS_ADVICE
-            status = error.response.get("ResponseMetadata", {}).get("HTTPStatusCode", 500)
-            refused = status < 500 or code in TEMPORARY_REFUSALS
-            # The completion of an upload in parts may report its error in the body, with another status.
-            if status == HTTPStatus.CONFLICT or code == _CONFLICT:
-                reason = "EAGAIN"
-                advice = "other requests for this object overlapped it; try again"
-                refused = True
-            failure = self._error(doing, error, reason, advice, unknown=once and not refused)
-        except NoCredentialsError as error:
-            advice = "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or name a profile in the address"
-            failure = self._error(doing, error, "EACCES", advice)
-        except (BotoCoreError, HTTPClientError, OSError) as error:
-            if isinstance(error, StorageError):
-                raise
-            timed_out = "timed out" in str(error).lower() or "Timeout" in type(error).__name__
-            reason = "ETIMEDOUT" if timed_out else system_reason(error)
-            was_sent = not isinstance(error, ConnectTimeoutError | EndpointConnectionError)
-            failure = self._error(
-                doing, error, reason, "check that it is running and reachable", unknown=once and was_sent
-            )
+            reason, advice, is_refused = s3_errors.explain(error)
+            failure = self._error(doing, error, reason, advice, unknown=once and not is_refused)
         else:
             return
         raise failure

@@ -1,20 +1,26 @@
 """Creates boto3 clients, and decides which of their requests are sent again.
 
 botocore's own retries are switched off, because they take their pauses from the program's global `random`.
+
+Over HTTPS, botocore would put a checksum into a trailer of each upload, which Google Cloud Storage and others refuse.
+Every server knows `Content-MD5`, and a bucket with Object Lock demands one of the two.
 """
 
 from __future__ import annotations
 
+import base64
 import functools
+import hashlib
 from collections.abc import Mapping
 from typing import Any
 
+from laila.pools.backends.s3_errors import EXPIRED, is_throttled
 from laila.pools.backends.s3_listing import MAX_PARALLEL
 from laila.system.runtime.jitter import jitter
 
-TEMPORARY_REFUSALS = ("SlowDown", "TooManyRequests", "429")
-_TEMPORARY_CODES = (*TEMPORARY_REFUSALS, "RequestTimeout")
-_TEMPORARY_STATUSES = (429, 500, 502, 503, 504)
+THROTTLED_TRIES = 5
+"""How often a request is sent that the server refuses for its rate. The pauses add up to about ten seconds."""
+_TEMPORARY_STATUSES = (500, 502, 503, 504)
 _RETRY_DELAY = 0.2  # seconds; it doubles with each try
 
 
@@ -28,16 +34,9 @@ def _model_loader(data_path: str | None) -> Any:
 
 def new_client(options: Mapping[str, str], login: tuple[str, str] | None, timeout: float, tries: int) -> Any:
     """Return a boto3 client for the `OPTIONS` of an address. Raises BotoCoreError and ValueError."""
-    import boto3
     from botocore.config import Config
-    from botocore.session import get_session
 
-    keys = dict(zip(("aws_access_key_id", "aws_secret_access_key"), login or (), strict=False))
-    core = get_session()
-    session = boto3.session.Session(
-        **keys, region_name=options.get("region"), profile_name=options.get("profile"), botocore_session=core
-    )
-    core.register_component("data_loader", _model_loader(core.get_config_variable("data_path")))
+    session = _new_session(options, login)
     endpoint = options.get("endpoint")
     client = session.client(
         "s3",
@@ -53,10 +52,60 @@ def new_client(options: Mapping[str, str], login: tuple[str, str] | None, timeou
             tcp_keepalive=True,
             # entries have a checksum of their own; rclone sends that of the whole object with a part
             response_checksum_validation="when_required",
+            request_checksum_calculation="when_required",
         ),
     )
-    client.meta.events.register("needs-retry.s3", functools.partial(_next_try, tries))
+    events = client.meta.events
+    events.register("needs-retry.s3", functools.partial(_next_try, tries))
+    for operation in ("PutObject", "UploadPart"):
+        events.register(f"provide-client-params.s3.{operation}", _add_checksum)
+    if login is None:
+        renewal = _Renewal(options)
+        events.register("before-sign.s3", renewal.sign)
+        events.register_first("needs-retry.s3", renewal.next_try)
     return client
+
+
+def _new_session(options: Mapping[str, str], login: tuple[str, str] | None) -> Any:
+    import boto3
+    from botocore.session import get_session
+
+    keys = dict(zip(("aws_access_key_id", "aws_secret_access_key"), login or (), strict=False))
+    core = get_session()
+    session = boto3.session.Session(
+        **keys, region_name=options.get("region"), profile_name=options.get("profile"), botocore_session=core
+    )
+    core.register_component("data_loader", _model_loader(core.get_config_variable("data_path")))
+    return session
+
+
+def _add_checksum(params: dict[str, Any], **_: object) -> None:
+    if not params["Bucket"].endswith("--x-s3"):  # a directory bucket of AWS refuses it
+        digest = hashlib.md5(params["Body"], usedforsecurity=False).digest()
+        params["ContentMD5"] = base64.b64encode(digest).decode()
+
+
+class _Renewal:
+    """Looks for credentials again when they have expired. botocore renews a role's, but reads a file only once."""
+
+    def __init__(self, options: Mapping[str, str]) -> None:
+        self._options = options
+        self._credentials: Any = None
+
+    def sign(self, request: Any, **_: object) -> None:
+        if self._credentials is not None:
+            request.context.setdefault("signing", {})["request_credentials"] = self._credentials
+
+    def next_try(self, *, attempts: int, response: tuple[Any, Any] | None, **_: object) -> float | None:
+        if attempts > 1 or response is None or response[1].get("Error", {}).get("Code") not in EXPIRED:
+            return None
+        self._credentials = _new_session(self._options, None).get_credentials()
+        return _RETRY_DELAY
+
+
+def throttle_delay(attempts: int) -> float:
+    """Return the seconds to wait after this many throttled attempts. R2 takes one write of a key in a second."""
+    return 1.5 ** (attempts - 1) * jitter.uniform(1.05, 1.3)
 
 
 def retry_delay(attempts: int) -> float:
@@ -72,7 +121,7 @@ def _next_try(
     caught_exception: Exception | None,
     **_: object,
 ) -> float | None:
-    """Return the seconds until a request is sent again, or None if it is not."""
+    """Return the seconds until a request is sent again, or None if it is not. A throttled one has had no effect."""
     from botocore import exceptions
 
     if response is None:
@@ -80,7 +129,9 @@ def _next_try(
     else:
         http_response, parsed = response
         code = parsed.get("Error", {}).get("Code")
-        is_temporary = http_response.status_code in _TEMPORARY_STATUSES or code in _TEMPORARY_CODES
+        if is_throttled(http_response.status_code, code):
+            return throttle_delay(attempts) if attempts < THROTTLED_TRIES else None
+        is_temporary = http_response.status_code in _TEMPORARY_STATUSES or code == "RequestTimeout"
     if is_temporary and attempts < tries:
         return retry_delay(attempts)
     return None

@@ -5,24 +5,32 @@ from __future__ import annotations
 import contextlib
 import io
 import os
+import secrets
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
-from functools import partial
+from functools import cached_property, partial
 from typing import IO, Any
 
 from laila.codec import Buffer
 from laila.errors import Corrupt, StorageError
+from laila.pools.backends import s3_errors
 from laila.pools.backends.s3 import OPTIONS, TRIES, parse_address, server_of
 from laila.pools.backends.s3_client import new_client
 from laila.pools.backends.s3_listing import ListingCheck, listing
-from laila.pools.backends.server import system_reason
 from laila.servers.server_address import client_library, split
 from laila.system.closable import Closable
 
 PART = 16 << 20
-"""The size of the first thousand parts of an upload. Later ones are larger, because S3 allows only 10,000."""
+"""The size of the first parts of an upload. Later ones are larger if the server allows that, which R2 does not."""
+PARTS_OF_ONE_SIZE = 1000
+MAX_PARTS = 10_000
+_MIN_PART = 5 << 20
 _RANGE = 8 << 20
 _TIMEOUT = 60.0
+_SETTINGS_ADVICE = (
+    "check the address with its endpoint and region, the credentials (AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY) "
+    "and their permissions"
+)
 
 
 class S3Files(Closable):
@@ -52,21 +60,41 @@ class S3Files(Closable):
 
         `verify` then reads the object. If it raises Corrupt, the object is deleted.
         """
-        upload_id = self._request("write", name, "create_multipart_upload")["UploadId"]
-        upload = _Upload(partial(self._request, "write", name, UploadId=upload_id))
-        try:
+        with self._uploading(name, lambda: self._takes_unequal_parts) as upload:
             yield upload.write
-            upload.complete()
-        except BaseException:
-            with contextlib.suppress(StorageError):  # the bucket's own rules remove incomplete uploads
-                upload.request("abort_multipart_upload")
-            raise
         try:
             with self.open(name) as file:
                 verify(file)
         except Corrupt:
             self.delete(name)
             raise
+
+    @contextlib.contextmanager
+    def _uploading(self, name: str, may_grow: Callable[[], bool]) -> Iterator[_Upload]:
+        upload_id = self._request("write", name, "create_multipart_upload")["UploadId"]
+        upload = _Upload(partial(self._request, "write", name, UploadId=upload_id), may_grow)
+        try:
+            yield upload
+            upload.complete()
+        except BaseException:
+            with contextlib.suppress(StorageError):  # the bucket's own rules remove incomplete uploads
+                upload.request("abort_multipart_upload")
+            raise
+
+    @cached_property
+    def _takes_unequal_parts(self) -> bool:
+        """Try it on a temporary object, because a server would refuse the real one only at its end."""
+        name = f"temporary-{secrets.token_hex(8)}.probe"
+        try:
+            with self._uploading(name, lambda: False) as upload:
+                for size in (_MIN_PART, _MIN_PART + 1):
+                    upload.send(bytes(size))
+                upload.write(b"end")
+        except StorageError:  # equal parts work everywhere, and the real upload reports any other cause
+            return False
+        with contextlib.suppress(StorageError):  # a user who may not delete can still write backups
+            self.delete(name)
+        return True
 
     def open(self, name: str) -> IO[bytes]:
         """Return a seekable file. It requests one range at a time, so a slow reader holds no request open."""
@@ -101,17 +129,15 @@ class S3Files(Closable):
 
     @contextlib.contextmanager
     def _reported(self, doing: str, name: str) -> Iterator[None]:
-        from botocore.exceptions import BotoCoreError, ClientError
-
+        errors: tuple[type[Exception], ...] = (*s3_errors.request_errors(), ValueError)
         try:
             yield
-        except (BotoCoreError, ClientError, OSError, ValueError) as error:
-            message = (
-                f"cannot {doing} {self.location(name)} in {self._server}: {self._server.describe_error(error)}; check "
-                "the address with its endpoint and region, the credentials (AWS_ACCESS_KEY_ID and "
-                "AWS_SECRET_ACCESS_KEY) and their permissions"
-            )
-            reason = "EIO" if isinstance(error, ClientError) else system_reason(error)
+        except errors as error:
+            reason, advice, _ = s3_errors.explain(error)
+            if isinstance(error, ValueError) or advice == s3_errors.ACCESS_ADVICE:
+                advice = _SETTINGS_ADVICE
+            problem = self._server.describe_error(error)
+            message = f"cannot {doing} {self.location(name)} in {self._server}: {problem}; {advice}"
             failure = self._server.caused(StorageError(message, reason=reason), error)
         else:
             return
@@ -121,22 +147,34 @@ class S3Files(Closable):
 @dataclass(eq=False, repr=False)
 class _Upload:
     request: Callable[..., Any]
+    may_grow: Callable[[], bool]
     _pending: bytearray = field(default_factory=bytearray)
     _parts: list[dict[str, Any]] = field(default_factory=list)
 
     def write(self, data: Buffer) -> None:
         self._pending += data
-        while len(self._pending) > (size := PART * (1 + len(self._parts) // 1000)):
-            self._send(size)
+        while len(self._pending) > (size := self._part_size()):
+            body, self._pending = self._pending, self._pending[size:]
+            del body[size:]
+            self.send(body)
+
+    def _part_size(self) -> int:
+        growth = len(self._parts) // PARTS_OF_ONE_SIZE
+        return PART * (1 + growth) if growth and self.may_grow() else PART
 
     def complete(self) -> None:
-        self._send(len(self._pending))
+        self.send(self._pending)
         self.request("complete_multipart_upload", MultipartUpload={"Parts": self._parts})
 
-    def _send(self, size: int) -> None:
+    def send(self, body: bytes | bytearray) -> None:
         number = len(self._parts) + 1
-        body, self._pending = self._pending, self._pending[size:]
-        del body[size:]
+        if number > MAX_PARTS:
+            raise StorageError(
+                f"the file is too large for this server: an upload has at most {MAX_PARTS:,} parts; write it to a "
+                "directory instead (EFBIG)",
+                reason="EFBIG",
+                executed="no",
+            )
         answer = self.request("upload_part", PartNumber=number, Body=body)
         self._parts.append({"PartNumber": number, "ETag": answer["ETag"]})
 

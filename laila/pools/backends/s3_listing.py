@@ -31,13 +31,16 @@ def listing(client: Any, bucket: str, prefix: str, skip: Skip | None = None) -> 
     """Yield what the server lists. Objects with a further slash in their names belong to others, and are left out."""
     paginator = client.get_paginator("list_objects_v2")
     pages = iter(paginator.paginate(Bucket=bucket, Prefix=prefix, Delimiter="/"))
+    skipped_to = ""
     while (page := next(pages, None)) is not None:
         objects = page.get("Contents", ())
         yield from objects
         if skip is None or not page.get("IsTruncated"):
             continue
         checkpoint()
-        if objects and (start := skip(objects[-1])) and start > objects[-1]["Key"]:
+        # A server that ignores StartAfter would otherwise be asked for the same page for ever.
+        if objects and (start := skip(objects[-1])) and start > max(objects[-1]["Key"], skipped_to):
+            skipped_to = start
             pages = iter(paginator.paginate(Bucket=bucket, Prefix=prefix, Delimiter="/", StartAfter=start))
 
 
