@@ -97,7 +97,9 @@ class Dialer:
         self._backoff = communication.limits.reconnect_min
         self._up_at = 0.0
         self._failed_at = 0.0
-        communication.reactor.call_soon(self._attempt)
+
+    def start(self) -> None:
+        self._communication.reactor.call_soon(self._attempt)
 
     def __repr__(self) -> str:
         return f"<Dialer {self.address} {self.state.value}>"

@@ -177,7 +177,8 @@ class Network[Peer: LinkedNode](Completable):
         dialer = Dialer(
             self, host, port, context, first=first, until=until, any_address=any_address, permanent=permanent
         )
-        self._dialers.append(dialer)
+        self._dialers.append(dialer)  # first, because a refused attempt removes it at once
+        dialer.start()
         return dialer
 
     def remove_peer(self, peer_id: str) -> None:

@@ -19,7 +19,7 @@ from typing import Any
 import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
-from laila.errors import LinkError
+from laila.errors import LinkError, Unreachable
 from laila.macros.defaults import DefaultPolicy
 from laila.net import network
 from laila.net.dialer import Dialer, DialerState
@@ -301,3 +301,20 @@ def test_a_balanced_address_that_led_to_the_node_itself_is_dialed_again() -> Non
         balancer.target = at_b.port
         wait_until(lambda: "link_up" in events)
         assert (dialer.peer_id, events) == (b.global_id, ["dial_failed", "link_up"])
+
+
+def test_a_dial_that_is_refused_at_once_leaves_no_dialer(monkeypatch):
+    """Locks and stores share the dialers of their policy, and would take such a one for the link to that address."""
+    with DefaultPolicy() as policy:
+        reactor = policy.communication.reactor
+        call_soon = reactor.call_soon
+
+        def call_and_let_it_fail(call):
+            call_soon(call)
+            if isinstance(dialer := getattr(call, "__self__", None), Dialer):
+                wait_until(lambda: dialer.closed, "the refusal")
+
+        monkeypatch.setattr(reactor, "call_soon", call_and_let_it_fail)
+        with pytest.raises(Unreachable):
+            policy.communication.add_tcpip_peer("127.0.0.1", free_port(), new_secret())
+        assert policy.communication.dialers == []
