@@ -88,7 +88,7 @@ class ComposeLife(HostLife):
         return [self._real_volumes.names[key] for key in self._overlays]
 
     def start_on_real_volumes(self) -> str:
-        return self._outcome(partial(self._down_and_up, self._overlays))
+        return self._outcome(partial(self._down_and_up, self._real_volumes.empty_ones() | self._overlays))
 
     @cached_property
     def _overlays(self) -> dict[str, str]:

@@ -73,6 +73,12 @@ class RealVolumes:
         sources = self._project.bind_sources("real")
         return self._engine.request("mount overlays of your volumes", partial(sources.overlays, self._roots))
 
+    def empty_ones(self) -> dict[str, str]:
+        """Create a volume for each one that the real deployment would begin empty, and return their names by key."""
+        create = partial(self._engine.request, "create a volume")
+        new = (key for key in self.candidates if key not in self.names)
+        return {key: create(partial(self._engine.create_volume, f"empty-{key}")) for key in new}
+
     @cached_property
     def _roots(self) -> dict[str, tuple[str, tarfile.TarInfo]]:
         """The directory of each volume that has files, on the engine's machine, with its owner and mode."""
