@@ -31,6 +31,7 @@ _PARTS = re.compile(r"(?P<scheme>\w+)://(?P<authority>[^/?#]*)(?P<rest>.*)")
 _DENIED_CODES = (3, 7, 16)
 """gRPC's INVALID_ARGUMENT, which etcd sends for a wrong password, PERMISSION_DENIED and UNAUTHENTICATED."""
 _LOGIN_AGAIN = ("invalid auth token", "user name is empty", "revision of auth store is old")
+_LEARNER = "not supported for learner"
 
 
 def to_base64(text: str) -> str:
@@ -241,6 +242,8 @@ def _refused(error: BaseException) -> bool:
     """Whether a member answered with a refusal, which another member would repeat."""
     from etcd3gw import exceptions
 
+    if _LEARNER in _detail(error):  # since etcd 3.5, with the code FailedPrecondition
+        return False
     unreachable = (exceptions.ConnectionFailedError, exceptions.ConnectionTimeoutError)
     return isinstance(error, exceptions.Etcd3Exception) and not isinstance(error, unreachable)
 

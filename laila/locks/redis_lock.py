@@ -16,8 +16,9 @@ A request id is `x` or `r` (exclusive, shared) and a random suffix, new for each
 milliseconds.
 
 Waiters are served in order of arrival. Readers get the lock together, but never before a writer that came first. A
-client that leaves wakes those that have their turn, through their signal lists. A dead holder wakes no waiter; the next
-attempt of the waiters finds that the lock is free.
+client that leaves wakes those that have their turn, through their signal lists. That takes a second script, because a
+script may touch only the keys that it is given. A dead holder wakes no waiter; the next attempt of the waiters
+finds that the lock is free.
 
 A server that may evict keys, or forget them at a restart, is refused at each acquisition, since it could drop a held
 lock and grant it again. A renewal that it may forget does not count either, so that hold ends with its lease.
@@ -30,11 +31,12 @@ wall clock does. Only one server is used; there is no quorum of several.
 
 from __future__ import annotations
 
+import contextlib
 import json
 import secrets
 from typing import Any, ClassVar
 
-from laila.errors import LockRefused
+from laila.errors import LockRefused, LockUnavailable
 from laila.locks.base import Deadline, Holder, Lock, LockService
 from laila.locks.callers import holder_record
 from laila.locks.leases import LEASED, RENEWALS_PER_LEASE, LeasedHold, LeasedRequests
@@ -65,26 +67,26 @@ local function tidy()
   end
 end
 
-local function wake()
-  if redis.call('EXISTS', X) == 1 then return end
+local function with_due(answer)
+  if redis.call('EXISTS', X) == 1 then return answer end
   local readers = redis.call('ZCARD', R)
   for place, next in ipairs(redis.call('ZRANGE', Q, 0, 31)) do
     local exclusive = string.sub(next, 1, 1) == 'x'
-    if exclusive and (readers > 0 or place > 1) then return end
-    local signal = T .. ':' .. next
-    if redis.call('EXISTS', signal) == 0 then
-      redis.call('RPUSH', signal, 1)
-      redis.call('PEXPIRE', signal, ttl)
-    end
-    if exclusive then return end
+    if exclusive and (readers > 0 or place > 1) then break end
+    table.insert(answer, next)
+    if exclusive then break end
   end
+  return answer
 end
 """
-"""The beginning of every script below."""
+"""The beginning of every script below. `with_due` appends the waiters that have their turn to an answer.
+
+The script of a request also gets its signal list and its tombstone as keys.
+"""
 
 ACQUIRE = """
 local record, queue = ARGV[3], ARGV[4] == '1'
-if redis.call('EXISTS', T .. ':' .. id .. ':ended') == 1 then return {0, ttl} end
+if redis.call('EXISTS', KEYS[7]) == 1 then return {0, ttl} end
 tidy()
 if writer and redis.call('HGET', X, 'who') == id then return {1, redis.call('HGET', X, 'token')} end
 if not writer and redis.call('ZSCORE', R, id) then return {1, redis.call('GET', T) or '0'} end
@@ -100,7 +102,7 @@ end
 if free then
   redis.call('ZREM', Q, id)
   redis.call('ZREM', W, id)
-  redis.call('DEL', T .. ':' .. id)
+  redis.call('DEL', KEYS[6])
   local token = redis.call('GET', T) or '0'
   if writer then
     token = string.format('%.0f', math.max(tonumber(token) + 1, clock[1] * 1000000 + clock[2]))
@@ -110,9 +112,8 @@ if free then
   else
     redis.call('ZADD', R, now + ttl, id)
     keep(R)
-    wake()
   end
-  return {1, token}
+  return with_due({1, token})
 end
 
 if queue then
@@ -123,18 +124,18 @@ if queue then
   redis.call('ZADD', W, now + ttl, id)
   keep(Q)
   keep(W)
-  wake()
 end
 local rest = redis.call('PTTL', X)
 if rest < 0 and writer then
   local reader = redis.call('ZREVRANGE', R, 0, 0, 'WITHSCORES')
   if reader[2] then rest = tonumber(reader[2]) - now end
 end
-return {0, rest < 0 and ttl or rest}
+return with_due({0, rest < 0 and ttl or rest})
 """
 """id, ttl, record, whether to queue -> {1, token} or {0, ms after which the blocking holder may be dead}.
 
-The token also rises when the server lost its data: it is at least the server's microseconds since the epoch.
+Who is due follows. The token also rises when the server lost its data: it is at least the server's microseconds
+since the epoch.
 """
 
 RENEW = """
@@ -156,13 +157,26 @@ if writer and redis.call('HGET', X, 'who') == id then redis.call('DEL', X) end
 redis.call('ZREM', R, id)
 redis.call('ZREM', Q, id)
 redis.call('ZREM', W, id)
-redis.call('DEL', T .. ':' .. id)
-if ARGV[3] then redis.call('SET', T .. ':' .. id .. ':ended', 1, 'EX', ARGV[3]) end
+redis.call('DEL', KEYS[6])
+if ARGV[3] then redis.call('SET', KEYS[7], 1, 'EX', ARGV[3]) end
 tidy()
-wake()
+return with_due({})
+"""
+"""id, ttl, optionally the seconds to keep a tombstone -> who is due. The request neither holds nor waits afterwards."""
+
+WAKE = """
+local signals = {}
+for index = 6, #KEYS do signals[ARGV[index - 3]] = KEYS[index] end
+for _, next in ipairs(with_due({})) do
+  local signal = signals[next]
+  if signal and redis.call('EXISTS', signal) == 0 then
+    redis.call('RPUSH', signal, 1)
+    redis.call('PEXPIRE', signal, ttl)
+  end
+end
 return 1
 """
-"""id, ttl, optionally the seconds to keep a tombstone -> 1: the request neither holds nor waits afterwards."""
+"""The ids of waiters, whose signal lists are further keys -> 1. Only those that are still due get a signal."""
 
 INSPECT = """
 local held = redis.call('HMGET', X, 'token', 'record')
@@ -178,9 +192,22 @@ class RedisHold(LeasedHold):
 
     def __init__(self, service: RedisService, lock: Lock, shared: bool, purpose: str) -> None:
         super().__init__(service, lock, shared, purpose)
-        self.keys = service.keys(lock.name)
         self.request_id = ("r" if shared else "x") + secrets.token_hex(12)
+        self._lock_keys = service.keys(lock.name)
+        self._signal = self._signal_of(self.request_id)
+        self.keys = [*self._lock_keys, self._signal, f"{self._signal}:ended"]
         self._retry_at = 0.0
+
+    def _signal_of(self, request_id: str) -> str:
+        return f"{self._lock_keys[-1]}:{request_id}"
+
+    def _wake(self, due: list[bytes], timeout: float | None = None) -> None:
+        if ids := [request_id.decode() for request_id in due]:
+            wake = self.service.script(WAKE, [*self._lock_keys, *map(self._signal_of, ids)], "", *ids)
+            with contextlib.suppress(
+                LockUnavailable
+            ):  # this request has its answer, and the waiters also poll
+                self.service.execute(wake, timeout=timeout)
 
     def try_acquire(self, queue: bool) -> int | None:
         clock = self.service.clock
@@ -189,9 +216,10 @@ class RedisHold(LeasedHold):
         self.queued = queue
         record = json.dumps(holder_record(self.service.node, self.since, self.purpose))
         with self.asking(self.service.client):
-            granted, number = self.service.run(
+            granted, number, *due = self.service.run(
                 ACQUIRE, self.keys, self.request_id, record, "1" if queue else "0"
             )
+        self._wake(due)
         if granted == 1:
             self.lease.renewed(sent)
             return int(number)
@@ -205,10 +233,7 @@ class RedisHold(LeasedHold):
             deadline.expired or service.closed
         ):
             seconds = max(0.01, deadline.remaining(min(left, service.poll_interval)))
-            if (
-                service.execute(("BLPOP", f"{self.keys[-1]}:{self.request_id}", seconds)).results[0]
-                is not None
-            ):
+            if service.execute(("BLPOP", self._signal, seconds)).results[0] is not None:
                 return
 
     def query_loss(self, timeout: float) -> str:
@@ -217,9 +242,8 @@ class RedisHold(LeasedHold):
 
     def remove(self, timeout: float) -> None:
         tombstone = [str(TOMBSTONE_SECONDS)] if self.in_doubt else []
-        self.service.execute(
-            self.service.script(RELEASE, self.keys, self.request_id, *tombstone), timeout=timeout
-        )
+        release = self.service.script(RELEASE, self.keys, self.request_id, *tombstone)
+        self._wake(self.service.execute(release, timeout=timeout).results[0], timeout)
 
 
 class RedisService(LockService):

@@ -6,6 +6,7 @@ import socket
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from http.server import BaseHTTPRequestHandler, HTTPServer
 from typing import Any
 
 import pytest
@@ -63,6 +64,24 @@ class TestEtcdLock(ExpiringLeases, ServedLock):
         with connect(url) as service, service.lock("a").acquire(0) as hold:
             assert not hold.lost
             assert service.lock("a").holder() is not None
+
+    def test_a_learner_is_passed_over(self, server):
+        """This is the answer of etcd's gateway to the code FailedPrecondition."""
+
+        class Learner(BaseHTTPRequestHandler):
+            def do_POST(self):
+                self.rfile.read(int(self.headers["Content-Length"]))
+                self.send_response_only(400)
+                self.end_headers()
+                self.wfile.write(b'{"code": 9, "message": "etcdserver: rpc not supported for learner"}')
+
+        with HTTPServer(("127.0.0.1", 0), Learner) as learner:
+            answering = threading.Thread(target=learner.handle_request)
+            answering.start()
+            url = server.at(prefix="learner/").replace("://", f"://127.0.0.1:{learner.server_port},")
+            with connect(url) as service:
+                assert service.lock("a").holder() is None
+            answering.join()
 
     def test_a_frozen_member_is_passed_over(self, server):
         """So is one that does not answer. It gets half the time of a request, and the rest must outlast a pause."""

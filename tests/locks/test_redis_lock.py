@@ -90,6 +90,26 @@ class TestRedisLock(ExpiringLeases, ServedLock):
             wait_until(lambda: calls("blpop") >= 2)
             assert calls("eval") == 1
 
+    def test_scripts_touch_only_the_keys_that_they_are_given(self, service, another, waiters, raw):
+        """Redis's documentation demands it, and clusters, proxies and Dragonfly rely on it."""
+        declared, touched = [], set()
+        with raw.monitor() as monitor:
+            with ThreadPoolExecutor(2) as pool:
+                with service.lock("a").acquire(0):
+                    reading = [pool.submit(another.lock("a").acquire, SOON, shared=True) for _ in range(2)]
+                    wait_until(lambda: waiters("a") == 2)
+                for each in reading:
+                    each.result(SOON).release()
+            raw.echo("over")
+            while (event := monitor.next_command())["command"] != "ECHO over":
+                words = event["command"].split()
+                if event["client_type"] != "lua":
+                    declared = words
+                elif words[1:]:
+                    assert words[1] in declared
+                    touched.add(words[0])
+        assert {"RPUSH", "DEL"} <= touched
+
     def test_many_readers_are_woken_by_each_other(self, service, another, waiters):
         """More than one release rings for."""
         with ThreadPoolExecutor(70) as pool:
