@@ -22,9 +22,10 @@ from urllib.parse import parse_qsl, urlsplit
 
 from laila.errors import BadConfig, LockUnavailable
 from laila.locks.lock_server import first_cause
-from laila.servers.server_address import ServerAddress, client_library, one_line
+from laila.servers.server_address import LOGIN_ADVICE, ServerAddress, client_library, one_line
 from laila.system.files.paths import expanded
 from laila.system.host_port import format_address
+from laila.system.kubernetes_client import new_api_client
 from laila.system.runtime.clock import SYSTEM, Clock
 from laila.system.runtime.jitter import jitter
 
@@ -89,7 +90,7 @@ class KubernetesGateway:
         self.namespace = address.namespace or namespace or "default"
         configuration.retries = False  # `_call` decides what is repeated
         configuration.connection_pool_maxsize = 32
-        self._client = self._library.client.ApiClient(configuration)
+        self._client = new_api_client(configuration, address.file, address.context)
         self._api = self._library.client.CustomObjectsApi(self._client)
         token = (configuration.api_key or {}).get("authorization", "")
         self.server = ServerAddress(
@@ -207,7 +208,10 @@ class KubernetesGateway:
                 status = getattr(error, "status", 0)
                 if status in race_statuses and not _is_namespace(_details(error)):
                     return None
-                failure = self.server.cannot_lock(error, self._reason(error), refused=status in _REFUSED)
+                advice = "try again later" if status in _BUSY else LOGIN_ADVICE
+                failure = self.server.cannot_lock(
+                    error, self._reason(error), advice, refused=status in _REFUSED
+                )
                 pause = _pause(error) if status in _BUSY else remaining
                 if may_retry and not status:  # an idle connection may have been closed: try a new one, once
                     may_retry = False
@@ -227,6 +231,8 @@ class KubernetesGateway:
             return f"it did not authenticate this user ({message}): the token or certificate is wrong or has expired"
         if any(entry.get("reason") == "NamespaceTerminating" for entry in causes):
             return f"the namespace {self.namespace!r} is being deleted ({message})"
+        if error.status in _BUSY:
+            return f"it is busy ({message})"
         if error.status == 403 and "quota" not in message:
             return (
                 f"{message}. This account needs a Role in namespace {self.namespace!r} that allows {VERBS} on "

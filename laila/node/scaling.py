@@ -69,6 +69,8 @@ class ScaleReader:
             ) from error
         if status == http.HTTPStatus.NOT_FOUND:
             return 0
+        if status not in (http.HTTPStatus.UNAUTHORIZED, http.HTTPStatus.FORBIDDEN):
+            raise Unreachable(f"the API server answered {status}, as it does while it is busy or restarts")
         raise Unreachable(
             f"the API server answered {status}; the pod's service account needs `get` on statefulsets/scale for "
             f"{self._name}"

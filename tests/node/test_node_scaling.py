@@ -266,3 +266,15 @@ def test_the_setting_is_refused_outside_a_pod(tmp_path: Path) -> None:
         scaling.ScaleReader("laila", {}, tmp_path)
     with pytest.raises(BadConfig, match="this pod's DNS name"):
         scaling.PodAddresses("laila", ListenAddress("10.0.0.1", 7400))
+
+
+@pytest.mark.parametrize(("status", "blames_rights"), [(403, True), (429, False), (503, False)])
+def test_only_a_refusal_is_taken_for_a_missing_right(status, blames_rights, tmp_path, monkeypatch):
+    (tmp_path / "namespace").write_text("shop")
+    reader = scaling.ScaleReader(
+        "laila", {"KUBERNETES_SERVICE_HOST": "api", "KUBERNETES_SERVICE_PORT": "1"}, tmp_path
+    )
+    monkeypatch.setattr(reader, "_get", lambda: (status, b"{}"))
+    with pytest.raises(Unreachable, match=str(status)) as caught:
+        reader()
+    assert ("needs `get`" in str(caught.value)) is blames_rights

@@ -7,21 +7,28 @@ import importlib
 import json
 import os
 import socket
-import ssl
 import threading
+import time
 from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any
-from urllib.parse import urlencode
+from urllib.parse import unquote, urlencode, urlsplit
 
 from laila.errors import BadConfig, LabError, LailaError
 from laila.lab.topology import KubernetesSpec, Topology
 from laila.lab.topology.image_recipe import TAG
+from laila.system.kubernetes_client import context_for, new_api_client
 from laila.system.line_channel import STDERR, STDOUT, Program, run_to_end
+from laila.system.runtime.backoff import doubling
 from laila.system.runtime.concurrency import wait_until
 
 _REQUEST_TIMEOUT = 30
 """The timeout of one request, in seconds. Clients before version 37 accept only integers."""
+_BUSY = (429, 503)
+"""The statuses with which the API server turns a request away before it has done anything."""
+_BUSY_TRIES = 6
+_FIRST_PAUSE = 0.5
 _REMEDY = (
     "set KUBECONFIG to the file of a cluster, and --context (or LAILA_LAB_CONTEXT) to one of its contexts"
 )
@@ -62,6 +69,21 @@ def error_summary(error: BaseException) -> str:
     return text[-1][:300] if text else type(error).__name__
 
 
+def _unless_busy[T](request: Callable[[], T]) -> T:
+    """Repeat a request, of the client or for a websocket, while the API server turns it away for its load."""
+    pauses = doubling(_FIRST_PAUSE, 8 * _FIRST_PAUSE)
+    for _ in range(_BUSY_TRIES - 1):
+        try:
+            return request()
+        except Exception as error:
+            status = getattr(error, "status", None) or getattr(error, "status_code", None)
+            # An eviction that a budget forbids has the status 429 too, and is an answer.
+            if status not in _BUSY or "disruption budget" in error_summary(error):
+                raise
+        time.sleep(next(pauses))
+    return request()
+
+
 class Cluster:
     """A cluster, identified by a context in a kubeconfig. The constructor does not use the network."""
 
@@ -78,6 +100,7 @@ class Cluster:
         bad_yaml: type[Exception] = importlib.import_module("yaml").YAMLError
         self.configuration = self.client.Configuration()
         config: Any = kubernetes.config
+        file = self.kubeconfig or config.KUBE_CONFIG_DEFAULT_LOCATION
         try:
             config.load_kube_config(
                 config_file=self.kubeconfig or None,
@@ -90,11 +113,15 @@ class Cluster:
             )
         except config.ConfigException as error:
             self._load_in_cluster(config, error)
+            file = ""
         except (OSError, ValueError, TypeError, KeyError, bad_yaml) as error:
             raise LabError(f"the kubeconfig cannot be read ({error_summary(error)}): {_REMEDY}") from error
         self.configuration.retries = False
         self.configuration.connection_pool_maxsize = 64  # each node's log keeps one connection
-        self.api = self.client.ApiClient(self.configuration)
+        try:
+            self.api = new_api_client(self.configuration, file, self.context)
+        except BadConfig as error:
+            raise LabError(str(error)) from error
         self.core = self.client.CoreV1Api(self.api)
         self.apps = self.client.AppsV1Api(self.api)
         self.batch = self.client.BatchV1Api(self.api)
@@ -130,11 +157,12 @@ class Cluster:
     def request[T](self, action: str, request: Callable[..., T], *args: Any, **kwargs: Any) -> T:
         """Call the API server. Its errors become a LabError that reads "the cluster did not `action`"."""
         try:
-            return request(*args, **{"_request_timeout": _REQUEST_TIMEOUT, **kwargs})
+            return _unless_busy(partial(request, *args, **{"_request_timeout": _REQUEST_TIMEOUT, **kwargs}))
         except LailaError:
             raise  # laila's own errors, some of which are OSErrors too
         except self.errors.ApiException as error:
             hint = {401: "; log in again", 403: "; ask for the permissions that docs/lab/kubernetes.md lists"}
+            hint |= dict.fromkeys(_BUSY, "; its API server is busy, so try again later")
             raise LabError(
                 f"the cluster did not {action}: {error_summary(error)}{hint.get(error.status, '')}"
             ) from error
@@ -181,7 +209,10 @@ class Cluster:
         return bool(response.status.allowed)
 
     def denied(self, permissions: Iterable[Permission], namespace: str = "") -> str:
-        """Say which of the permissions (verb, group, resource) this user lacks, and what to do; empty if none."""
+        """Say which of the permissions (verb, group, resource) this user lacks, and what to do; empty if none.
+
+        Raises LabError if the cluster is busy or does not answer, which says nothing about a permission.
+        """
         try:
             missing = [
                 f"{verb} {resource}"
@@ -189,6 +220,8 @@ class Cluster:
                 if not self.allowed(verb, group, resource, namespace)
             ]
         except LabError as error:
+            if self.status(error) not in (401, 403):
+                raise
             return str(error)
         remedy = "ask for these permissions (docs/lab/kubernetes.md)"
         where = f"in the namespace {namespace}" if namespace else f"on {self.where}"
@@ -322,31 +355,52 @@ def open_stream(cluster: Cluster, namespace: str, resource: str, action: str) ->
     websocket: Any = importlib.import_module("websocket")
     settings = cluster.configuration
     token = settings.auth_settings().get("BearerToken")  # this also renews an expired token
-    headers = {} if token is None else {token["key"]: token["value"]}
-    options: dict[str, Any] = {"cert_reqs": ssl.CERT_REQUIRED if settings.verify_ssl else ssl.CERT_NONE}
-    if settings.verify_ssl and settings.ssl_ca_cert:
-        options["ca_certs"] = settings.ssl_ca_cert
-    if not settings.verify_ssl or settings.assert_hostname is False:
-        options["check_hostname"] = False
-    if settings.cert_file:
-        options.update(certfile=settings.cert_file, keyfile=settings.key_file)
-    if getattr(settings, "tls_server_name", None):
-        options["server_hostname"] = settings.tls_server_name
+    headers = {
+        name: value for name, value in cluster.api.default_headers.items() if name.startswith("Impersonate-")
+    }
+    if token is not None:
+        headers[token["key"]] = token["value"]
     try:
-        connection = websocket.create_connection(
+        tls = {"context": context_for(settings)}
+        if settings.tls_server_name:
+            tls["server_hostname"] = settings.tls_server_name
+        connect = partial(
+            websocket.create_connection,
             url,
             timeout=_CONNECT_TIMEOUT,
             header=[f"{name}: {value}" for name, value in headers.items()],
             subprotocols=[_V5, _V4],
-            sslopt=options,
+            sslopt=tls,
             sockopt=[(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)],
             enable_multithread=True,
             skip_utf8_validation=True,
+            **_proxy_options(settings),
         )
+        connection = _unless_busy(connect)
     except (websocket.WebSocketException, OSError) as error:
         raise LabError(f"the cluster did not {action}: {error_summary(error)}") from error
     connection.settimeout(None)
     return connection
+
+
+def _proxy_options(settings: Any) -> dict[str, Any]:
+    """Give a websocket the proxy of the other requests. Without these options, it would choose by its own rules."""
+    from kubernetes.client.rest import should_bypass_proxies
+
+    if not settings.proxy or should_bypass_proxies(settings.host, settings.no_proxy or ""):
+        return {"http_no_proxy": ["*"]}
+    proxy = urlsplit(settings.proxy)
+    if proxy.scheme == "https":
+        raise LabError(
+            "the lab cannot run programs in pods through a proxy with https://; use http:// or socks5://"
+        )
+    return {
+        "proxy_type": proxy.scheme,
+        "http_proxy_host": proxy.hostname,
+        "http_proxy_port": proxy.port or (80 if proxy.scheme == "http" else 1080),
+        "http_proxy_auth": proxy.username and (unquote(proxy.username), unquote(proxy.password or "")),
+        "http_no_proxy": ["invalid"],  # an empty list would bring back NO_PROXY
+    }
 
 
 def helper_image(spec: KubernetesSpec) -> str:
