@@ -9,7 +9,9 @@ import socket
 from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -22,6 +24,7 @@ from laila.replication.links import Call
 from laila.replication.raft.leader import Leader
 from laila.replication.raft.messages import Membership
 from laila.system.host_port import ListenAddress
+from tests.locks.servers import certify
 from tests.node.replicated_nodes import content, text
 from tests.support.ports import free_port
 from tests.support.running_nodes import Nodes
@@ -271,10 +274,12 @@ def test_the_setting_is_refused_outside_a_pod(tmp_path: Path) -> None:
 @pytest.mark.parametrize(("status", "blames_rights"), [(403, True), (429, False), (503, False)])
 def test_only_a_refusal_is_taken_for_a_missing_right(status, blames_rights, tmp_path, monkeypatch):
     (tmp_path / "namespace").write_text("shop")
-    reader = scaling.ScaleReader(
-        "laila", {"KUBERNETES_SERVICE_HOST": "api", "KUBERNETES_SERVICE_PORT": "1"}, tmp_path
-    )
-    monkeypatch.setattr(reader, "_get", lambda: (status, b"{}"))
+    (tmp_path / "token").write_text("mine")
+    certify(tmp_path)[0].rename(tmp_path / "ca.crt")
+    answer = SimpleNamespace(status=status, read=lambda size: b"{}")
+    monkeypatch.setattr("http.client.HTTPSConnection", lambda *_, **__: Mock(getresponse=lambda: answer))
+    variables = {"KUBERNETES_SERVICE_HOST": "api", "KUBERNETES_SERVICE_PORT": "1"}
+    reader = scaling.ScaleReader("laila", variables, tmp_path)
     with pytest.raises(Unreachable, match=str(status)) as caught:
         reader()
     assert ("needs `get`" in str(caught.value)) is blames_rights

@@ -39,8 +39,9 @@ ALTER TABLE laila_records ALTER content SET STORAGE EXTERNAL;
 ALTER TABLE laila_chunks ALTER data SET STORAGE EXTERNAL;
 """
 _SYNCS = """current_setting('fsync') = 'on' OR (
-  current_setting('synchronous_standby_names') = 'walproposer' AND current_setting('synchronous_commit') <> 'local')"""
-"""Whether a commit reaches a disk. Neon runs without fsync, and a commit waits for its storage nodes instead."""
+  current_setting('synchronous_standby_names') = 'walproposer' AND current_setting('synchronous_commit') <> 'local'
+) OR to_regproc('aurora_version') IS NOT NULL"""
+"""Whether a commit reaches a disk. In Neon and Aurora it waits for their storage nodes, whatever `fsync` says."""
 HAS_STANDBY = (
     "current_setting('synchronous_standby_names') <> '' AND current_setting('synchronous_commit') <> 'local'"
 )

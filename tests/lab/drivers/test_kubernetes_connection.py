@@ -88,7 +88,7 @@ def api(tmp_path, monkeypatch):
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(tmp_path / "server.pem")
     monkeypatch.setenv("KUBECONFIG", str(tmp_path / "kubeconfig"))
-    monkeypatch.setattr("laila.lab.drivers.kubernetes.cluster._FIRST_PAUSE", 0.001)
+    monkeypatch.setattr("laila.lab.drivers.kubernetes.cluster.FIRST_BUSY_PAUSE", 0.001)
     for name in ("HTTPS_PROXY", "https_proxy", "HTTP_PROXY", "http_proxy"):
         monkeypatch.delenv(name, raising=False)
     monkeypatch.setenv("no_proxy", "127.0.0.1")

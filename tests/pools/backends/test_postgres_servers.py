@@ -108,6 +108,12 @@ def test_a_server_without_fsync_is_refused_for_writes() -> None:
                 assert caught.value.reason == "ENOTSUP"
             assert pool["k"] == "old"
 
+            with psycopg.connect(server.url, autocommit=True) as admin:
+                admin.execute("CREATE FUNCTION aurora_version() RETURNS text RETURN '17.5'")
+                with PostgresPool(server.url) as on_aurora:
+                    on_aurora["k"] = "new"
+                admin.execute("DROP FUNCTION aurora_version")
+
             reload(server, "synchronous_standby_names", "walproposer")  # the settings of Neon
             with PostgresPool(
                 server.url

@@ -28,7 +28,7 @@ _REQUEST_TIMEOUT = 30
 _BUSY = (429, 503)
 """The statuses with which the API server turns a request away before it has done anything."""
 _BUSY_TRIES = 6
-_FIRST_PAUSE = 0.5
+FIRST_BUSY_PAUSE = 0.5
 _REMEDY = (
     "set KUBECONFIG to the file of a cluster, and --context (or LAILA_LAB_CONTEXT) to one of its contexts"
 )
@@ -71,7 +71,7 @@ def error_summary(error: BaseException) -> str:
 
 def _unless_busy[T](request: Callable[[], T]) -> T:
     """Repeat a request, of the client or for a websocket, while the API server turns it away for its load."""
-    pauses = doubling(_FIRST_PAUSE, 8 * _FIRST_PAUSE)
+    pauses = doubling(FIRST_BUSY_PAUSE, 8 * FIRST_BUSY_PAUSE)
     for _ in range(_BUSY_TRIES - 1):
         try:
             return request()
