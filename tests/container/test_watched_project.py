@@ -1,5 +1,6 @@
 """The commands of a persistent lab on a compose project that has a service of the user's."""
 
+import copy
 import json
 import re
 import subprocess
@@ -20,7 +21,7 @@ PASSWORD = "Tr0ub4dor-and-3"  # noqa: S105
 
 
 def test_a_users_service_is_shown_started_and_reported(tmp_path):
-    table = shipped("replicated")
+    table = copy.deepcopy(shipped("replicated"))
     table["secrets"]["laila_secret"] = write_secret(tmp_path / "secret.txt", SECRET)
     table["services"]["web"] = {
         "image": NODE.name,
