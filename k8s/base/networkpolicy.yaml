@@ -52,9 +52,15 @@ spec:
               kubernetes.io/metadata.name: kube-system
           podSelector:
             matchExpressions:
-              - {key: k8s-app, operator: In, values: [kube-dns]} # CoreDNS has this label too
+              - {key: k8s-app, operator: In, values: [kube-dns, node-local-dns]} # CoreDNS has the first label too
         - ipBlock:
             cidr: 169.254.20.10/32 # NodeLocal DNSCache
+        - ipBlock:
+            cidr: 169.254.169.254/32 # Cloud DNS for GKE
+        - ipBlock:
+            cidr: 10.100.0.10/32 # this and the next: EKS Auto Mode, with its default ranges for Services
+        - ipBlock:
+            cidr: 172.20.0.10/32
       ports:
         - port: 53
           protocol: UDP

@@ -72,7 +72,9 @@ server:
 # How long an updated pod must be ready before the next one is updated.
 minReadySeconds: 15
 # For the topology replicated: the longest time that a terminating pod keeps serving because the majority needs it.
-terminationGracePeriodSeconds: 86400
+# Keep it well below the terminationGracePeriod of Karpenter's machines, which is a day on EKS Auto Mode: Karpenter
+# ignores the disruption budget once a machine has only this much time left.
+terminationGracePeriodSeconds: 43200
 
 # Whether nodes are spread over machines and zones if possible (preferred), or else stay Pending (required).
 spread:
@@ -137,8 +139,12 @@ networkPolicy:
       - namespaceSelector:
           matchLabels: {kubernetes.io/metadata.name: kube-system}
         podSelector:
-          matchExpressions: [{key: k8s-app, operator: In, values: [kube-dns]}]
+          matchExpressions: [{key: k8s-app, operator: In, values: [kube-dns, node-local-dns]}]
       - ipBlock: {cidr: 169.254.20.10/32} # NodeLocal DNSCache
+      - ipBlock: {cidr: 169.254.169.254/32} # Cloud DNS for GKE; the metadata server's own port stays closed
+      # EKS Auto Mode, with either default range for Services. With another, use the nameserver of a pod's resolv.conf.
+      - ipBlock: {cidr: 10.100.0.10/32}
+      - ipBlock: {cidr: 172.20.0.10/32}
   # A policy cannot select the API server by name, so by default its usual ports are open to every address.
   # To narrow this, see: kubectl get endpointslice kubernetes --namespace default
   apiServer:
@@ -155,7 +161,7 @@ backup:
   s3:
     url: "" # s3://BUCKET/FOLDER?region=REGION, with &endpoint=https://HOST for servers other than AWS
     existingSecret: "" # with the keys AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY
-    serviceAccountName: "" # or an account that is bound to a cloud role
+    serviceAccountName: "" # or an account that is bound to a role, by IRSA or EKS Pod Identity
     egress: [{ports: [{port: 443, protocol: TCP}]}] # the network policy's rules for reaching the server
   activeDeadlineSeconds: 21600 # a Job that is stuck would block all later ones
   resources: # ephemeral storage buffers a few large artifacts or entries at a time

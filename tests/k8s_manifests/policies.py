@@ -116,6 +116,13 @@ def nodes_may_read_only_their_scale(m: Manifests) -> None:
 
 
 @policy
+def karpenter_has_time_to_obey_the_budget(m: Manifests) -> None:
+    """It deletes a pod once its machine has only the pod's grace period left. EKS Auto Mode gives a machine a day."""
+    hours_under_the_budget = 24 - m.pod["terminationGracePeriodSeconds"] / 3600
+    assert hours_under_the_budget >= 12
+
+
+@policy
 def a_needed_member_is_held_unless_it_hangs(m: Manifests) -> None:
     if config_of(m).replicas:
         assert m.node["lifecycle"]["preStop"]["exec"]["command"] == ["laila", "may-stop", "--hook"]
@@ -309,7 +316,13 @@ def the_network_is_closed_but_for_peers_metrics_and_dns(m: Manifests) -> None:
         (SYSTEM, {"k8s-app": "kube-dns"}, 53, True),
         (SYSTEM, {"k8s-app": "kube-dns"}, PEERS, False),
         (SYSTEM, stranger, 53, False),
+        (SYSTEM, {"k8s-app": "node-local-dns"}, 53, True),
         (None, "169.254.20.10", 53, True),
+        (None, "169.254.169.254", 53, True),  # Cloud DNS for GKE
+        (None, "10.100.0.10", 53, True),  # EKS Auto Mode
+        (None, "172.20.0.10", 53, True),
+        (None, "172.20.0.11", 53, False),
+        (None, "169.254.170.23", 80, False),  # EKS Pod Identity
         (None, "203.0.113.7", 53, False),
         (None, "203.0.113.7", 443, bool(config_of(m).replicas)),  # may be the API server
         (None, "169.254.169.254", 80, False),  # where clouds give out keys

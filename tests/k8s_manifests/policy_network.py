@@ -31,7 +31,7 @@ def _is(
     peer: Thing, namespace: Mapping[str, str] | None, who: Mapping[str, str] | str, own: Mapping[str, str]
 ) -> bool:
     if "ipBlock" in peer:
-        assert set(peer["ipBlock"]) == {"cidr"}
+        assert not peer["ipBlock"].get("except")
         return isinstance(who, str) and ipaddress.ip_address(who) in ipaddress.ip_network(
             peer["ipBlock"]["cidr"]
         )

@@ -137,6 +137,7 @@ BROKEN: list[tuple[str, str, Break]] = [
     ),
     ("the_secret_is_a_file", "applied", lambda m: m.things.append({"kind": "Secret"})),
     ("a_needed_member_is_held_unless_it_hangs", "no hook", node("lifecycle")),
+    ("karpenter_has_time_to_obey_the_budget", "a day", pod("terminationGracePeriodSeconds", 86400)),
     ("a_needed_member_is_held_unless_it_hangs", "hung", node("livenessProbe/terminationGracePeriodSeconds")),
     ("what_is_named_is_there", "other secret", pod("volumes/0/secret/secretName", "other")),
     ("what_is_named_is_there", "other settings", node("envFrom/0/configMapRef/name", "other")),

@@ -117,7 +117,7 @@ def test_one_value_makes_the_nodes_stateless(kind: str, port: int, api_server: A
     assert not {"volumeClaimTemplates", "lifecycle"} & {*m.nodes, *m.node}
     assert not m.all("Role") + m.all("PersistentVolumeClaim")
     assert m.all("Service") == template({}).all("Service")
-    assert m.one("NetworkPolicy")["spec"]["egress"][2:] == [{"ports": [{"port": port, "protocol": "TCP"}]}]
+    assert m.one("NetworkPolicy")["spec"]["egress"][2] == {"ports": [{"port": port, "protocol": "TCP"}]}
     test = json.dumps(m.one("Pod"))
     assert "--pool cluster" in test
     assert "replicas" not in test

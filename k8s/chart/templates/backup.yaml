@@ -81,8 +81,7 @@ spec:
             {{- with $backup.existingClaim }}
             - {name: backups, persistentVolumeClaim: {claimName: {{ quote . }}}}
             {{- end }}
-{{- $policy := .Values.networkPolicy }}
-{{- if $policy.enabled }}
+{{- if .Values.networkPolicy.enabled }}
 ---
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
@@ -102,13 +101,12 @@ spec:
               {{- $nodes | nindent 14 }}
       ports:
         - {port: 7400, protocol: TCP}
-    - to:
-        {{- toYaml $policy.dns.to | nindent 8 }}
-      ports:
-        - {port: {{ $policy.dns.port }}, protocol: UDP}
-        - {port: {{ $policy.dns.port }}, protocol: TCP}
+    {{- include "laila.dnsEgress" . | nindent 4 }}
     {{- if and $backup.s3.url $backup.s3.egress }}
     {{- toYaml $backup.s3.egress | nindent 4 }}
+    {{- end }}
+    {{- if and $backup.s3.url (or $backup.s3.serviceAccountName (not $backup.s3.existingSecret)) }}
+    {{- include "laila.podIdentityEgress" . | nindent 4 }}
     {{- end }}
 {{- end }}
 {{- end }}

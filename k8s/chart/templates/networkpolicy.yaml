@@ -39,11 +39,7 @@ spec:
               {{- include "laila.selectorLabels" . | nindent 14 }}
       ports:
         - {port: 7400, protocol: TCP}
-    - to:
-        {{- toYaml $policy.dns.to | nindent 8 }}
-      ports:
-        - {port: {{ $policy.dns.port }}, protocol: UDP}
-        - {port: {{ $policy.dns.port }}, protocol: TCP}
+    {{- include "laila.dnsEgress" . | nindent 4 }}
     {{- if eq .Values.topology "replicated" }}
     - ports: # the API server
         {{- range $policy.apiServer.ports }}
@@ -59,6 +55,9 @@ spec:
     {{- with include "laila.serverPort" . }}
     - ports: # the server of the pool `cluster`
         - {port: {{ . }}, protocol: TCP}
+    {{- end }}
+    {{- if eq .Values.topology "s3" }}
+    {{- include "laila.podIdentityEgress" . | nindent 4 }}
     {{- end }}
     {{- with $policy.extraEgress }}
     {{- toYaml . | nindent 4 }}

@@ -25,9 +25,15 @@ spec:
               kubernetes.io/metadata.name: kube-system
           podSelector:
             matchExpressions:
-              - {key: k8s-app, operator: In, values: [kube-dns]}
+              - {key: k8s-app, operator: In, values: [kube-dns, node-local-dns]}
         - ipBlock:
             cidr: 169.254.20.10/32
+        - ipBlock:
+            cidr: 169.254.169.254/32
+        - ipBlock:
+            cidr: 10.100.0.10/32
+        - ipBlock:
+            cidr: 172.20.0.10/32
       ports:
         - {port: 53, protocol: UDP}
         - {port: 53, protocol: TCP}

@@ -25,7 +25,8 @@ patches:
         value:
           name: LAILA_STORE
           value: laila://$(LAILA_NAME).laila-peers.$(POD_NAMESPACE).svc:7400/store
-  # The token is for rbac.yaml. A terminating pod keeps serving while the majority needs it, for up to a day.
+  # The token is for rbac.yaml. A terminating pod keeps serving while the majority needs it, for up to 12 hours.
+  # Karpenter ignores the disruption budget once a machine has only that much time left. EKS Auto Mode gives it a day.
   - target: {kind: StatefulSet, name: laila}
     patch: |
       - op: replace
@@ -33,7 +34,7 @@ patches:
         value: true
       - op: replace
         path: /spec/template/spec/terminationGracePeriodSeconds
-        value: 86400
+        value: 43200
       - op: add
         path: /spec/template/spec/containers/0/lifecycle
         value:
