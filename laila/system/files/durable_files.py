@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Self
 
 from laila.errors import BadConfig, LailaError, StorageError
+from laila.system.files import fs_group
 from laila.system.files.paths import expanded, local_path
 from laila.system.files.revalidation import revalidate
 
@@ -396,6 +397,10 @@ def storage_error(doing: str, error: OSError) -> StorageError:
 # ---- directories that only this user can write: for verified copies and the record of versions seen ----
 
 _OTHERS = stat.S_IWGRP | stat.S_IWOTH
+_FS_GROUP_HINT = (
+    ". On Kubernetes, `fsGroup` sets that mode at each mount: keep the cache in LAILA_STATE_DIR, or set "
+    "`fsGroupChangePolicy: OnRootMismatch`"
+)
 
 
 def cache_home() -> Path:
@@ -404,18 +409,24 @@ def cache_home() -> Path:
     So nodes on one machine that have their own state directories also have their own caches.
     Raises BadConfig for a user without a home.
     """
-    if state := os.environ.get("LAILA_STATE_DIR"):
-        return local_path(state, "LAILA_STATE_DIR").absolute() / "cache"
+    if state := _state_directory():
+        return state / "cache"
     home = Path(os.environ.get("XDG_CACHE_HOME", ""))
     if not home.is_absolute():  # the XDG specification says to ignore a relative path
         home = expanded("~/.cache", "set LAILA_STATE_DIR or XDG_CACHE_HOME to a directory")
     return local_path(home, "XDG_CACHE_HOME") / "laila"
 
 
+def _state_directory() -> Path | None:
+    state = os.environ.get("LAILA_STATE_DIR")
+    return local_path(state, "LAILA_STATE_DIR").absolute() if state else None
+
+
 def private_directory(base: Path, name: str) -> Path:
     """Return `base/name`, creating it with mode 0700 if needed. Its content is trusted, so only this user may write.
 
-    A directory that others can modify is refused rather than repaired, because they may already have changed it.
+    A directory that others can modify is refused rather than repaired, because they may already have changed it. The
+    exception is what Kubernetes does to a state directory (fs_group.py).
 
     Raises:
         BadConfig: Others may write to the directory, or another user owns it.
@@ -424,6 +435,8 @@ def private_directory(base: Path, name: str) -> Path:
     advice = "give a local_cache, or set LAILA_STATE_DIR or XDG_CACHE_HOME, where this user may write"
     with reported(f"make the private directory {base} ({advice})"):
         make_directory(base, private=True)
+        if state := _state_directory():
+            fs_group.restore_privacy(base, state)
         _require_private(base, base.stat(), allow_sticky=True)
         directory = base / name
         with contextlib.suppress(FileExistsError):
@@ -446,7 +459,8 @@ def _require_private(path: Path, status: os.stat_result, *, allow_sticky: bool) 
             "that belongs to this user"
         )
     if status.st_mode & _OTHERS and not sticky:
+        hint = _FS_GROUP_HINT if fs_group.has_marks(status) else ""
         raise BadConfig(
             f"{path} may be written by others (mode {stat.S_IMODE(status.st_mode):o}), who could change files that are "
-            "trusted here; check its files and run chmod go-w on it, or give another local_cache"
+            f"trusted here; check its files and run chmod go-w on it, or give another local_cache{hint}"
         )

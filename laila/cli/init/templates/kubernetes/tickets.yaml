@@ -15,7 +15,12 @@ spec:
       automountServiceAccountToken: false
       enableServiceLinks: false
       terminationGracePeriodSeconds: 5
-      securityContext: {runAsNonRoot: true, runAsUser: 10001, fsGroup: 10001, seccompProfile: {type: RuntimeDefault}}
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 10001
+        fsGroup: 10001
+        fsGroupChangePolicy: OnRootMismatch # or each mount of a claim would open private files to the group
+        seccompProfile: {type: RuntimeDefault}
       containers:
         - name: tickets
           # For a service with an image of its own, replace these two lines, and remove the volume `program`.
