@@ -24,6 +24,7 @@ from pathlib import Path, PurePosixPath
 from typing import Any
 
 from laila.cli.output import address_of
+from laila.cli.secret.bind_sources import bind_sources, project_directory
 from laila.cli.secret.report import SecretReport, node_report
 from laila.errors import BadConfig, DeadlineExceeded, ProtocolError, Unreachable
 from laila.system import ssh
@@ -218,10 +219,8 @@ class ComposeDeployment(DeployedNodes):
             for container in (json.loads(run_tool("docker", "inspect", *ids)) if ids else ())
             if "laila node" in " ".join([container["Path"], *container["Args"]])
         ]
-        self._mounts = {node["Name"].lstrip("/"): node["Mounts"] for node in nodes}
-        self._directories = {
-            node["Config"]["Labels"]["com.docker.compose.project.working_dir"] for node in nodes
-        }
+        self._mounts = {node["Name"].lstrip("/"): bind_sources(node) for node in nodes}
+        self._directories = set(map(project_directory, nodes))
         if not self._mounts:
             raise BadConfig(
                 "no container of this compose project runs `laila node`; "
@@ -236,18 +235,24 @@ class ComposeDeployment(DeployedNodes):
 
     def copy_of(self, node: str, files: Sequence[str]) -> SecretCopy:
         file = PurePosixPath(files[0])
-        for mount in sorted(self._mounts[node], key=lambda mount: -len(mount["Destination"])):
-            if mount["Type"] == "bind" and file.is_relative_to(mount["Destination"]):
-                return LocalSecretFile(
-                    Path(mount["Source"], file.relative_to(mount["Destination"])).resolve()
-                )
-        raise BadConfig(f"{file} in {node} is not mounted from this machine; define the secret with `file:`")
+        mounts = self._mounts[node]
+        point = next((path for path in (file, *file.parents) if path in mounts), None)
+        if point is None:
+            raise BadConfig(
+                f"{file} in {node} is not mounted from this machine; define the secret with `file:`"
+            )
+        if not mounts[point].exists():
+            raise BadConfig(
+                f"{file} in {node} is mounted from {mounts[point]}, which this user cannot find on this machine; "
+                "run the rotation where the project's files are, as their owner"
+            )
+        return LocalSecretFile((mounts[point] / file.relative_to(point)).resolve())
 
     def credentials(self) -> Sequence[SecretCopy]:
         # `laila init` keeps them with the secret, in a folder of the project.
-        sources = [Path(mount["Source"]) for mounts in self._mounts.values() for mount in mounts]
-        folders = {source.parent for source in sources if str(source.parent.parent) in self._directories}
-        directories = sorted({*map(Path, self._directories), *folders})
+        parents = {source.parent for mounts in self._mounts.values() for source in mounts.values()}
+        folders = {folder.resolve() for folder in parents if folder.parent.resolve() in self._directories}
+        directories = sorted(self._directories | folders)
         files = (file for directory in directories for file in sorted(directory.glob("*-credential.txt")))
         return [LocalSecretFile(file.resolve()) for file in files if file.is_file() and _is_credential(file)]
 
