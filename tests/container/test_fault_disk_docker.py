@@ -14,7 +14,7 @@ import pytest
 from laila.errors import LabError
 from laila.lab import drivers, faults
 from laila.lab.drivers import run_registry
-from laila.lab.drivers.base import Driver, unsupported_reason
+from laila.lab.drivers.base import Driver, NodeState, unsupported_reason
 from laila.lab.drivers.capabilities import Disks
 from laila.lab.drivers.linux import disks
 from laila.lab.drivers.process_id import ProcessId
@@ -22,7 +22,7 @@ from laila.lab.faults import fault_journal
 from laila.lab.faults.base import FaultContext
 from laila.lab.faults.probes import written
 from laila.lab.faults.schedule import FaultSpec
-from laila.lab.topology import Topology, VolumeSpec
+from laila.lab.topology import Resources, Topology, VolumeSpec
 from laila.promises.builtin_topologies import replicated, shared_volume
 from tests.support.fault_conformance import FaultConformance
 from tests.support.fault_holder import is_ready
@@ -115,6 +115,23 @@ def made(shape: Topology) -> Driver:
     )
     run.save()
     return drivers.make(run, shape)
+
+
+def test_a_disk_in_memory_is_filled_although_it_is_larger_than_the_nodes_memory(engine: Any) -> None:
+    driver = made(replace(replicated(2), state_mib=256, resources=Resources(memory_mib=192)))
+    obstacle = driver.run.path / "disks"
+    obstacle.write_text("in the way")
+    with driver:
+        try:
+            driver.prepare()
+            driver.start("node1")
+            wait_until(lambda: is_ready(driver, "node1"), "node1 to be healthy", 90)
+            with broken(driver, "disk-full@node1") as proof:
+                assert "ENOSPC" in proof
+                assert driver.state("node1") is NodeState.RUNNING
+        finally:
+            obstacle.unlink()
+            assert driver.remove() == []
 
 
 @pytest.mark.thorough

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any, ClassVar
 
 from laila.errors import BadConfig, LabError
-from laila.lab.drivers.base import NO_RESOURCE_LIMITS, Driver, NodeState, unsupported_reason
+from laila.lab.drivers.base import Driver, NodeState, unsupported_reason
 from laila.lab.drivers.capabilities import Agents, DiskThrottling, Mounts, StateDisks
 from laila.lab.drivers.client_connection import AgentClient
 from laila.lab.drivers.linux import disks, volume_mounts
@@ -28,7 +28,6 @@ from laila.lab.faults.schedule import FaultSpec
 
 _SLACK = 1.05
 """How much larger than its configured size a file system may be and still count as created by the run."""
-TOO_LARGE = "the nodes' disks are in memory and exceed half of a node's memory limit; reduce state_mib"
 _FILL = """
 exec 3>>"$1"
 fallocate -l "$2"K "$1" 2>/dev/null || true
@@ -86,7 +85,7 @@ class DiskFull(NodeFault, kind="disk-full"):
     def __init__(self, context: FaultContext, spec: FaultSpec) -> None:
         super().__init__(context, spec)
         driver = context.driver
-        self.volume = self.volume or ("" if fillable_mib(driver) else _fillable_volume(driver))
+        self.volume = self.volume or ("" if _disk_mib(driver) else _fillable_volume(driver))
         self._directory = _Directory(self, self.volume)
         self._fillers = self.nodes
         if self.volume:
@@ -96,9 +95,7 @@ class DiskFull(NodeFault, kind="disk-full"):
                 driver.files.volume(self.nodes[0], self.volume)  # raises, and lists the volumes of the node
             self._fillers = (*named, *mounting)[:1]
             self.nodes = mounting
-        self._size = (
-            _volume_mib(driver, self._fillers[0], self.volume) if self.volume else fillable_mib(driver)
-        )
+        self._size = _volume_mib(driver, self._fillers[0], self.volume) if self.volume else _disk_mib(driver)
         if not disks.pending(driver.run, driver.topology):  # unknown until the run has created its disks
             self._require_lab_disk()
         self._ballast: dict[str, str] = {}
@@ -106,9 +103,9 @@ class DiskFull(NodeFault, kind="disk-full"):
     @classmethod
     def unsupported_reason(cls, driver: Driver, spec: FaultSpec | None = None) -> str:
         """Say why no disk can be filled; empty if one can. With `really=1` the fault is possible everywhere."""
-        if (spec and spec.options.get("really") == "1") or fillable_mib(driver) or _fillable_volume(driver):
+        if (spec and spec.options.get("really") == "1") or _disk_mib(driver) or _fillable_volume(driver):
             return ""
-        return TOO_LARGE if disks.limited(driver.run) else unsupported_reason(driver, StateDisks)
+        return unsupported_reason(driver, StateDisks)
 
     def inject(self) -> None:
         self._require_lab_disk()
@@ -206,14 +203,9 @@ class DiskFull(NodeFault, kind="disk-full"):
         return f"{free} of {total} KiB free"
 
 
-def fillable_mib(driver: Driver) -> int:
-    """MiB of each node's own disk; 0 without one, or when it is in memory and over half of the node's limit."""
-    size = driver.topology.state_mib
-    limit = driver.topology.resources.memory_mib
-    if not disks.limited(driver.run):
-        return 0
-    in_memory = bool(unsupported_reason(driver, StateDisks)) and NO_RESOURCE_LIMITS not in driver.limitations
-    return 0 if in_memory and size > limit // 2 else size
+def _disk_mib(driver: Driver) -> int:
+    """MiB of each node's own disk; 0 without one."""
+    return driver.topology.state_mib if disks.limited(driver.run) else 0
 
 
 def _volume_mib(driver: Driver, node: str, name: str) -> int:

@@ -13,7 +13,7 @@ from laila.lab.drivers.base import unsupported_reason
 from laila.lab.drivers.capabilities import DiskThrottling
 from laila.lab.drivers.linux import disks
 from laila.lab.faults import fault_journal
-from laila.lab.faults.disk_faults import TOO_LARGE, SlowFsync, fillable_mib
+from laila.lab.faults.disk_faults import SlowFsync
 from laila.lab.faults.probes import free_kib, run_script
 from laila.lab.faults.schedule import FaultSpec
 from laila.lab.run.load import aimed_faults
@@ -44,10 +44,6 @@ def large_values_meet_bad_disks(session: LailaSession) -> str:
     """A value is stored if the leader's disk is full or hangs. Of simultaneous writes, those that fit are stored."""
     if not disks.limited(session.driver.run):
         raise SkipStep("the nodes have no disks of their own that could be filled")
-    if not fillable_mib(
-        session.driver
-    ):  # the files of a tmpfs count against the memory limit of their writer
-        raise SkipStep(TOO_LARGE)
     prefix = f"{ENTRY}large-{session.rng.getrandbits(32):08x}"
     keys = [f"{prefix}-{number}" for number in range(2 + _WRITERS)]
     can_hang = not unsupported_reason(session.driver, DiskThrottling)

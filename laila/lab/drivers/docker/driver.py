@@ -181,6 +181,9 @@ class DockerDriver(ContainerDriver):
     def _create(self, name: str) -> Any:
         engine = self.engine
         limits = self.topology.resources
+        memory_mib = limits.memory_mib
+        if disks.in_memory(self.run):
+            memory_mib += self.topology.state_mib  # or the kernel would kill the node before its disk is full
         network = engine.name("network")
         types = importlib.import_module("docker.types")
         return engine.client.containers.create(
@@ -194,7 +197,7 @@ class DockerDriver(ContainerDriver):
             network=network,
             networking_config={network: types.EndpointConfig(engine.client.api._version, aliases=[name])},
             **self._security_options(name),
-            mem_limit=f"{limits.memory_mib}m",
+            mem_limit=f"{memory_mib}m",
             nano_cpus=round(limits.cpus * 1e9),
             pids_limit=limits.pids,
             # The lab probes the node itself. The engine's health check would start a process every few seconds.

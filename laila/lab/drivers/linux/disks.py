@@ -75,6 +75,11 @@ def pending(run: Run, topology: Topology) -> bool:
     return bool(topology.state_mib) and FACT not in run.facts
 
 
+def in_memory(run: Run) -> bool:
+    """Whether each node's state is on a tmpfs, whose files count against the memory limit of their writer."""
+    return bool(run.facts.get(FACT, {}).get("kind") == TMPFS)
+
+
 def limited(run: Run) -> bool:
     """Whether each node's state is on a disk or a tmpfs of limited size, which can fill up."""
     return run.facts.get(FACT, {}).get("kind") in (EXT4, TMPFS)
