@@ -31,24 +31,24 @@ jobs:
       fail-fast: false
       matrix:
         python: ["3.15"]
-    env:
-      CI: "true" # container tests must run
-      PYTHON: python${{ matrix.python }}
     steps:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
+          fetch-depth: 0 # the tests of upgrades find the earlier release in the history
       - uses: actions/setup-python@v6
         with:
           python-version: ${{ matrix.python }}
-      # Tests that need a missing package are skipped; tools/lib/debian-packages says what each one is for.
+      - uses: actions/setup-node@v6
+        with:
+          node-version: "26"
+          package-manager-cache: false
       - name: Install system packages
-        run: |
-          sudo apt-get update
-          sudo apt-get install --yes --no-install-recommends e2fsprogs etcd-server fonts-dejavu-core gcc iproute2 iptables \
-            pgbouncer pgpool2 postgresql redis-server shellcheck
+        run: tools/lib/debian-packages | tools/lib/prepare-runner
+        shell: bash
+      # As root, which the tests of disks, cgroups and namespaces need. In CI, a test fails instead of being skipped.
       - name: Checks and tests
-        run: ./tools/test --all
+        run: sudo --preserve-env=CI,CONDA env "PATH=$PATH" ./tools/test --all
       - name: Logs
         if: failure()
         uses: actions/upload-artifact@v4
@@ -62,21 +62,31 @@ jobs:
   coverage:
     if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
     runs-on: ubuntu-24.04
-    timeout-minutes: 60
+    timeout-minutes: 100
     permissions:
       contents: read
     steps:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
+          fetch-depth: 0 # the tests of upgrades find the earlier release in the history
       - uses: actions/setup-python@v6
         with:
           python-version: "3.15"
+      - uses: actions/setup-node@v6
+        with:
+          node-version: "26"
+          package-manager-cache: false
+      - name: Install system packages
+        run: tools/lib/debian-packages | tools/lib/prepare-runner
+        shell: bash
       - name: Measure branch coverage
         run: |
           ./tools/setup --no-containers
           .venv/bin/uv pip install --python .venv/bin/python --constraint constraints.txt --group coverage
-          ./tools/test --all --only-tests -p pytest_cov --cov --cov-report=html
+          sudo --preserve-env=CI,CONDA env "PATH=$PATH" \
+            ./tools/test --all --only-tests -p pytest_cov --cov --cov-report=html
+          sudo chown "$USER" .coverage
           .venv/bin/coverage report --format=markdown --skip-covered >>"$GITHUB_STEP_SUMMARY"
       - uses: actions/upload-artifact@v4
         with:

@@ -29,17 +29,19 @@ jobs:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
+          fetch-depth: 0 # the tests of upgrades find the earlier release in the history
       - uses: actions/setup-python@v6
         with:
           python-version: "3.15"
+      - uses: actions/setup-node@v6
+        with:
+          node-version: "26"
+          package-manager-cache: false
       - name: Install system packages
-        run: |
-          sudo apt-get update
-          # The runner has a browser already, and Ubuntu's package of it is a snap.
-          tools/lib/debian-packages | awk 'NF && $1 !~ /^chromium/ { print $1 }' |
-            xargs sudo apt-get install --yes --no-install-recommends
-      # As root, because the tests of disks, cgroups and namespaces are skipped otherwise.
-      - run: sudo env "PATH=$PATH" "CONDA=$CONDA" CI=true ${{ matrix.command }}
+        run: tools/lib/debian-packages | tools/lib/prepare-runner
+        shell: bash
+      # As root, which the tests of disks, cgroups and namespaces need.
+      - run: sudo --preserve-env=CI,CONDA env "PATH=$PATH" ${{ matrix.command }}
       - name: Logs
         if: failure()
         uses: actions/upload-artifact@v4

@@ -209,5 +209,5 @@ def test_every_path_that_a_workflow_watches_matches_a_file(workflow: str) -> Non
 
 
 def test_ci_runs_the_whole_suite() -> None:
-    assert "./tools/test --all" in scripts("tests").splitlines()
+    assert any(line.endswith(" ./tools/test --all") for line in scripts("tests").splitlines())
     assert "./tools/test --all " in (ROOT / ".ci/run").read_text()

@@ -21,7 +21,7 @@ class _Listening(Server):
 class MariaDbServer(_Listening):
     """It has the database `shop`, and the user `app` with the password `sesame`."""
 
-    package = "mariadb-server"
+    package = "mariadb-server-core"
 
     @classmethod
     def program(cls) -> str | None:
