@@ -22,9 +22,9 @@ jobs:
           python-version: "3.15"
       # @SOURCE_COMMENT@
       - run: pip install '@REQUIREMENT@' pytest
+      - run: laila init # creates a secret, which Git ignores, and without which the files cannot start
 @SETUP_STEPS@
 @+@      - run: pytest test_tickets.py
-      - run: laila init # creates a secret, which Git ignores, and without which the files cannot start
       - run: laila lab check lab.toml
       - uses: actions/upload-artifact@v4
         if: failure()
