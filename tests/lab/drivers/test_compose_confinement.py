@@ -15,7 +15,7 @@ import pytest
 from laila.errors import BadConfig, LabError
 from laila.lab.drivers import confinement
 from laila.lab.drivers.compose import file as compose_file
-from laila.lab.drivers.compose.egress import name_servers, rules, ways_out
+from laila.lab.drivers.compose.egress import firewall, name_servers, rules, ways_out
 from laila.lab.drivers.deployment import uses_real_storage
 from laila.lab.drivers.docker import engine
 from laila.lab.run import persistent_labs
@@ -308,6 +308,19 @@ def test_nothing_starts_if_the_rules_cannot_be_installed(tmp_path, bucket, monke
     assert not bucket.was_reached()
     with running(project(tmp_path, services, f'reachable = ["*"]\n{nodes}')):
         wait_until(bucket.was_reached, "the upload")
+
+
+@pytest.mark.real
+@pytest.mark.parametrize("options", [[], ["name=rootless"]], ids=["root", "rootless"])
+def test_a_guard_that_does_not_see_the_bridges_refuses_and_a_rootless_engine_gets_the_remedy(options):
+    def check(prefix):
+        script = firewall._bridge_check(prefix, {"SecurityOptions": options})
+        return subprocess.run(["sh", "-c", script], capture_output=True, text=True, timeout=10)
+
+    assert check("lo").returncode == 0
+    refused = check("no-such-bridge")
+    assert refused.returncode == 1
+    assert ("DETACH_NETNS=false" in refused.stderr) == bool(options)
 
 
 @pytest.mark.container

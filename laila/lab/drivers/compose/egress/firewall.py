@@ -14,6 +14,7 @@ from __future__ import annotations
 import ipaddress
 import json
 import re
+import shlex
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
@@ -100,8 +101,7 @@ class Firewall(Confinement):
             return
         script = rules.install_script(self._prefix, self._openings)
         if not podman.version(self._engine.client):  # it creates a bridge when the first container starts
-            elsewhere = "the bridges of the engine are not in the network of its host"
-            script = f"grep -q {self._prefix} /proc/net/dev || {{ echo {elsewhere} >&2; exit 1; }}\n{script}"
+            script = f"{_bridge_check(self._prefix, self._engine.client.info())}\n{script}"
         try:
             self._run(f"{script}mkdir {FIREWALL_DIR}/installed")
         except LabError as error:
@@ -160,6 +160,16 @@ class Firewall(Confinement):
                 f"reachable: the engine's machine finds no address for {unknown[0]}; correct the name"
             )
         return addresses
+
+
+def _bridge_check(prefix: str, info: Mapping[str, Any]) -> str:
+    """Return a shell command that fails if the guard does not see the run's bridges, so that no rule would apply."""
+    problem = "the bridges of the engine are not in the network of its host"
+    if is_rootless(info):
+        problem += (
+            "; start rootless Docker 29.5 or later with DOCKERD_ROOTLESS_ROOTLESSKIT_DETACH_NETNS=false"
+        )
+    return f"grep -q {prefix} /proc/net/dev || {{ echo {shlex.quote(problem)} >&2; exit 1; }}"
 
 
 def _cannot_block(error: LabError) -> LabError:

@@ -7,7 +7,8 @@ The rules are in two tables. In `filter` they reject, so that a client fails at 
 their own rules at the top there, which may accept a packet first. So `security`, which comes next, drops the rest.
 
 Docker drops a packet for a container on another bridge before these rules would see it, so that the client would wait
-and nothing be listed. Two *shortcuts* lead past that. The copy is confined without them too.
+and nothing be listed. Two *shortcuts* lead past that. The copy is confined without them too, as with Docker's
+nftables backend, whose own tables they cannot skip.
 
 The kernel itself lists the refused destinations, as the entries of a `hashlimit` table.
 """
