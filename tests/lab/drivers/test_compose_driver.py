@@ -138,7 +138,7 @@ def test_more_nodes_than_the_file_has() -> None:
 @pytest.mark.parametrize(
     ("text", "words"),
     [
-        ("services: [", "compose rejects .*compose.yaml: yaml: line 1"),
+        ("services: [", "compose rejects .*compose.yaml: .*did not find expected node content"),
         ("services: {web: {image: x, depends_on: [db]}}", "depends on undefined service"),
         ("services: {}", "compose.yaml"),
     ],
