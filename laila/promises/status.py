@@ -9,7 +9,7 @@ from contextlib import ExitStack, closing, suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from laila.errors import LabError
+from laila.errors import LabError, LailaError
 from laila.lab.drivers.base import Driver, NodeState
 from laila.lab.persistent.view import HeldLock, NodeView, Probe, Verdict
 from laila.system.host_port import split_address
@@ -38,8 +38,13 @@ class LailaProbe(Probe):
         """The lab's name for each node's id. A node may call itself something else, such as its container's id."""
         self._members: dict[str, str] = {}
         """The same for the id of each replica."""
+        self._routed: set[str] = set()
+        """The addresses of status pages that have accepted a connection, so this machine has a route to them."""
         self._connections = ExitStack()
         self._table: Table | None = None
+
+    def judges(self, name: str) -> bool:
+        return name in self._names
 
     def examine(self, nodes: Sequence[NodeView]) -> tuple[Sequence[NodeView], Sequence[Verdict]]:
         running = [node.name for node in nodes if node.name in self._names and node.state == "running"]
@@ -66,7 +71,11 @@ class LailaProbe(Probe):
         address = self._reach(node.name, "status")
         node = replace(node, page=address and f"http://{address}/", lag=lag, is_peer=True)
         if status is None:
-            problem = "it does not answer" if node.state == "running" else node.problem
+            problem = (
+                "it does not answer; it may be frozen or overloaded"
+                if node.state == "running"
+                else node.problem
+            )
             return replace(node, ready=False, problem=problem)
         links = (link for link in status["peers"] if link["state"] == "up")
         peers = {self._ids.get(link["peer_id"], link["peer_name"]) for link in links}
@@ -104,17 +113,28 @@ class LailaProbe(Probe):
         return ""
 
     def _status(self, name: str) -> Status | None:
-        """Query the status page. If that fails, run a command on the node, which takes longer."""
+        """Query the status page, or where this machine has no route to it, run a command, which takes longer.
+
+        A frozen node's kernel still accepts connections, until its queue is full. A command would hang there too.
+        """
         if address := self._reach(name, "status"):
-            with (
-                suppress(OSError, http.client.HTTPException, ValueError),
-                closing(http.client.HTTPConnection(*split_address(address), timeout=PAGE_TIMEOUT)) as page,
-            ):
-                page.request("GET", "/status.json")
-                return dict(json.load(page.getresponse()))
-        with suppress(LabError, ValueError):
+            try:
+                return self._read_page(address)
+            except TimeoutError:
+                if address in self._routed:
+                    return None
+            except OSError, http.client.HTTPException, ValueError:
+                pass
+        with suppress(LailaError, ValueError):
             return dict(json.loads(self._laila(name, "status")))
         return None
+
+    def _read_page(self, address: str) -> Status:
+        with closing(http.client.HTTPConnection(*split_address(address), timeout=PAGE_TIMEOUT)) as page:
+            page.connect()
+            self._routed.add(address)
+            page.request("GET", "/status.json")
+            return dict(json.load(page.getresponse()))
 
     def _laila(self, name: str, *arguments: str) -> bytes:
         output = self.driver.exec(name, ["laila", *arguments, "--json"], timeout=CALL_TIMEOUT)

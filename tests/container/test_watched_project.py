@@ -45,7 +45,9 @@ def test_a_users_service_is_shown_started_and_reported(tmp_path):
             assert cluster.update("visits", lambda count: count + 1, default=0).data == 1
 
         subprocess.run(["docker", "kill", f"laila-{json.loads(up.stdout)['run_id']}-web-1"], check=True)
-        assert re.search(r"^web +exited", lab("status").stdout, re.MULTILINE)
+        text = lab("status").stdout
+        assert re.search(r"^web +exited", text, re.MULTILINE)
+        assert "not ready: web" in text.partition("\n\n")[0]
         assert lab("start", "web").stdout == "started: web\n"
     finally:
         down = lab("down", "--out", str(tmp_path / "out"), "--json")
@@ -53,6 +55,29 @@ def test_a_users_service_is_shown_started_and_reported(tmp_path):
     assert "web started again" in report.read_text()
     (log,) = report.parent.glob("logs/web*.log")
     assert log.read_text().count("logging in with ***") == 2
+
+
+def test_a_crash_loop_and_a_failing_health_check_are_headlines(tmp_path):
+    def service(script, **more):
+        return {"image": NODE.name, "entrypoint": ["sh", "-c", script], "stop_grace_period": "0s", **more}
+
+    check = {"test": "test ! -e /tmp/ill || { echo no database; exit 1; }", "interval": "1s", "retries": 1}
+    once = "until rm /tmp/crash 2>/dev/null; do sleep 0.2; done; exit 1"
+    services = {
+        "web": service("sleep 600", healthcheck=check),
+        "worker": service(once, healthcheck={"disable": True}, restart="always"),
+    }
+    (tmp_path / "compose.yaml").write_text(json.dumps({"services": services}))
+    assert lab("up", str(tmp_path / "compose.yaml")).returncode == 0
+    try:
+        assert lab("exec", "web", "--", "sh", "-c", "touch /tmp/ill").returncode == 0
+        lab("exec", "worker", "--", "sh", "-c", "touch /tmp/crash")
+        headlines = "not ready: web\nhas crashed: worker\n"
+        text = wait_until(lambda: headlines in (shown := lab("status").stdout) and shown, "both headlines")
+        assert "web: its health check fails: no database" in text
+        assert "worker: it has exited and was restarted 1 time" in text
+    finally:
+        assert lab("down", "--out", str(tmp_path / "out")).returncode == 0
 
 
 def is_served(address):

@@ -156,7 +156,7 @@ exit codes: 0 at least one driver can run the topology, 2 none can
 
 
 _RUN = option("--run RUN", "id of the lab (default: the only persistent lab)", dest="run_id")
-_RUN_ARGUMENT = option("[RUN]", "id of the lab (default: the only persistent lab)", dest="run_id")
+_RUN_OR_ARGUMENT = _RUN, option("[RUN]", "the same as --run", dest="run_id", default=argparse.SUPPRESS)
 _TOPOLOGY = option(
     "[TOPOLOGY]=replicated",
     "a compose or .toml file, replicated (default), shared-volume, promises, postgres, redis or s3",
@@ -289,16 +289,18 @@ OPTIONS: Mapping[str, Sequence[Option]] = {
         trailing_command,
     ],
     "up": [_TOPOLOGY, *_NODES],
-    "status": [_RUN_ARGUMENT, option("--watch", "keep showing it, until Ctrl-C")],
-    "ui": [_RUN_ARGUMENT, option("--port N=0", "the port on 127.0.0.1 (default: a free one)")],
-    "env": [_RUN_ARGUMENT],
+    "status": [*_RUN_OR_ARGUMENT, option("--watch", "keep showing it, until Ctrl-C")],
+    "ui": [*_RUN_OR_ARGUMENT, option("--port N=0", "the port on 127.0.0.1 (default: a free one)")],
+    "env": [*_RUN_OR_ARGUMENT],
     "logs": [
         option("[NAME...]", "nodes or services, whose lines are merged by time (default: all)", dest="names"),
-        option("--follow", "keep printing new lines, until Ctrl-C"),
+        lambda parser: parser.add_argument(
+            "--follow", "-f", action="store_true", help="keep printing new lines, until Ctrl-C"
+        ),
         _RUN,
     ],
     "start": [option("NAME...", "nodes or services", dest="names"), _RUN],
-    "down": [_RUN_ARGUMENT, _OUT],
+    "down": [*_RUN_OR_ARGUMENT, _OUT],
     "exec": [
         _RUN,
         option("--timeout SECONDS=60", "how long to wait for the command (default: 60)"),

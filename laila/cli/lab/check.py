@@ -14,6 +14,7 @@ from laila.cli.lab.output import print_result
 from laila.cli.lab.runs import choose_driver, describe_nodes, load_topology, report, running, trial_options
 from laila.errors import BadConfig
 from laila.lab import drivers
+from laila.lab.drivers import run_registry
 from laila.lab.faults.schedule import LONGEST
 from laila.lab.persistent import recorder
 from laila.lab.run.lab import LabController
@@ -64,6 +65,8 @@ def up(options: argparse.Namespace) -> None:
         lab.start()
     recorder.ensure_running(lab.driver.run)
     text = f"\nup: {lab.run_id}\nwatch it with `laila lab status` or `laila lab ui`, remove it with `laila lab down`"
+    if sum(run.state == "persistent" for run in run_registry.runs()) > 1:
+        text += f"\nanother lab is running too, so add `--run {lab.run_id}` to these commands"
     print_result(options, {"run_id": lab.run_id, "driver": choice.name, "nodes": list(topology.names)}, text)
 
 

@@ -17,6 +17,7 @@ from laila.cli.output import show
 from laila.errors import BadConfig
 from laila.lab import faults
 from laila.lab.drivers import run_registry
+from laila.lab.drivers.base import NodeState
 from laila.lab.faults.restarts import start_ids
 from laila.lab.faults.schedule import HOOK, LONGEST
 from laila.lab.persistent import actions
@@ -48,9 +49,12 @@ def execute(options: argparse.Namespace) -> int:
 def start(options: argparse.Namespace) -> None:
     with persistent_labs.attached(find(options)) as driver, interruptible():
         started = [name for name in options.names if actions.start(driver, name)]
+        stopped = [name for name in driver.topology.names if driver.state(name) is NodeState.EXITED]
     lines = [
         f"started: {name}" if name in started else f"{name} is already running" for name in options.names
     ]
+    if stopped:  # a service's replicas have names of their own
+        lines.append(f"still stopped: {', '.join(stopped)}")
     print_result(options, {"started": started}, "\n".join(lines))
 
 

@@ -19,7 +19,7 @@ def status_text(view: LabView) -> str:
         "\n".join(_nodes(view)),
     ]
     if view.services:
-        sections.append(table(["SERVICE", "STATE"], [[one.name, plain(one.state)] for one in view.services]))
+        sections.append("\n".join(_services(view)))
     if addresses := list(_addresses(view)):
         sections.append(table(["NAME", "PORT", "ADDRESS"], addresses))
     sections.append(
@@ -30,7 +30,9 @@ def status_text(view: LabView) -> str:
 
 def fault_line(fault: ActiveFault) -> str:
     line = f"{fault.id} {fault.fault} on {', '.join(fault.nodes)}"
-    if fault.seconds_left:
+    if not fault.is_proven:
+        line += ", still being injected"
+    elif fault.seconds_left:
         line += f", {span(fault.seconds_left)} left"
     if fault.restarted:
         nodes = ", ".join(fault.restarted)
@@ -53,6 +55,11 @@ def _nodes(view: LabView) -> Iterator[str]:
     yield from (f"{node.name}: {plain(node.problem)}" for node in view.nodes if node.problem)
 
 
+def _services(view: LabView) -> Iterator[str]:
+    yield table(["SERVICE", "STATE"], [[service.name, plain(service.state)] for service in view.services])
+    yield from (f"{service.name}: {plain(service.problem)}" for service in view.services if service.problem)
+
+
 def _state(node: NodeView) -> str:
     if node.state != "running" or node.ready is None:
         return node.state
@@ -62,7 +69,7 @@ def _state(node: NodeView) -> str:
 def _addresses(view: LabView) -> Iterator[list[str]]:
     for node in view.nodes:
         if node.address:
-            yield [node.name, "own", node.address]
+            yield [node.name, "main", node.address]
         if node.page:
             yield [node.name, "page", node.page]
         yield from ([node.name, port, address] for port, address in node.ports.items())

@@ -14,7 +14,7 @@ from dataclasses import asdict, replace
 from laila.cli.lab.output import print_result
 from laila.cli.lab.status_text import status_text
 from laila.cli.output import show
-from laila.errors import BadConfig
+from laila.errors import BadConfig, LailaError
 from laila.lab.drivers import run_registry
 from laila.lab.drivers.run_registry import Run
 from laila.lab.persistent import recorder
@@ -47,10 +47,16 @@ def probing(run: Run) -> Iterator[Probe]:
 
 
 @contextmanager
-def _until_interrupted() -> Iterator[None]:
-    """Ctrl-C is the ordinary end of a command that runs on."""
-    with suppress(KeyboardInterrupt), interruptible():
-        yield
+def _until_interrupted(run: Run) -> Iterator[None]:
+    """Ctrl-C is the ordinary end of a command that runs on, and so is the end of its lab."""
+    try:
+        with suppress(KeyboardInterrupt), interruptible():
+            yield
+    except LailaError:
+        if not persistent_labs.is_ending(run):
+            raise
+    if persistent_labs.is_ending(run):
+        terminal.write("laila lab: the lab was removed", sys.stderr)
 
 
 def record(options: argparse.Namespace) -> None:
@@ -65,7 +71,7 @@ def status(options: argparse.Namespace) -> None:
             view = _with_lasting_pages(run, look(probe))
             print_result(options, asdict(view), status_text(view))
             return
-        with _until_interrupted():
+        with _until_interrupted(run):
             _watch(probe, as_json=options.json)
 
 
@@ -100,7 +106,7 @@ def logs(options: argparse.Namespace) -> None:
     with persistent_labs.attached(find(options)) as driver:
         merged = MergedLogs(driver, options.names)
         if options.follow:
-            with _until_interrupted():
+            with _until_interrupted(driver.run):
                 _print_lines(merged.follow(), merged.names, as_json=options.json)
         elif len(options.names) != 1:
             _print_lines(merged.read(), merged.names, as_json=options.json)
@@ -129,7 +135,7 @@ def ui(options: argparse.Namespace) -> None:
     if not 0 <= options.port <= 65535:
         raise BadConfig(f"--port must be between 0 and 65535, not {options.port}")
     run = find(options)
-    with probing(run) as probe, closing(LiveServer(probe, options.port)) as server, _until_interrupted():
+    with probing(run) as probe, closing(LiveServer(probe, options.port)) as server, _until_interrupted(run):
         print_result(options, {"url": server.url}, f"page: {server.url}\nCtrl-C ends the page, not the lab")
         sys.stdout.flush()
         server.serve_while_lab_exists()

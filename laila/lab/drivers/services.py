@@ -7,6 +7,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
 from laila.lab.drivers.capabilities import Capability
+from laila.system.display.formatting import quantity
 
 
 @dataclass(frozen=True, slots=True)
@@ -22,6 +23,13 @@ class Service:
     """Changes with each start; empty while it is down."""
     ports: Mapping[str, str] = field(default_factory=dict)
     """The address on the host of each published port, such as `8000/tcp`."""
+    problem: str = ""
+    """What `state` does not tell: why its health check fails, or how often it has crashed."""
+
+
+def restart_problem(count: int) -> str:
+    """Describe the restarts by a policy. Between two crashes, nothing else shows a crash loop."""
+    return f"it has exited and was restarted {quantity(count, 'time')}" if count else ""
 
 
 class Services(Capability):

@@ -78,6 +78,8 @@ def start(driver: Driver, name: str) -> bool:
         return False
     if fault := fault_journal.affected(driver.run, (*fault_journal.KEEP_DOWN, "pause")).get(name):
         raise LabError(f"the fault {fault} keeps {name} down; heal it with `laila lab fault heal`")
+    if state is NodeState.PAUSED:
+        raise LabError(f"{name} has not stopped, but was paused outside the lab; resume it in the same way")
     with _reapplying_faults(driver):
         driver.start(name)
     if not fault_journal.open_entries(driver.run):  # a fault may keep it from becoming ready

@@ -6,7 +6,7 @@ import time
 from pathlib import Path
 from typing import Any
 
-from laila.errors import LabError
+from laila.errors import LailaError
 from laila.lab.drivers.base import Driver
 from laila.lab.persistent.event_log import EventLog
 from laila.lab.persistent.pages import page, timeline
@@ -23,7 +23,7 @@ def write_report(probe: Probe, out: str) -> Path:
     recorder = Recorder(log)
     try:
         recorder.note(look(probe))
-    except LabError as error:  # a lab that is broken must still be removable
+    except LailaError as error:  # a lab that is broken must still be removable
         recorder.note_blindness(str(error))
     with run_folder.errors_as_bad_config(directory):
         run_folder.save_logs(directory, driver)

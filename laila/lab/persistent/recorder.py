@@ -17,8 +17,9 @@ from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, suppress
 from typing import Any
 
-from laila.errors import LabError
+from laila.errors import LabError, LailaError
 from laila.lab.drivers.run_registry import Run
+from laila.lab.drivers.services import Service
 from laila.lab.history.record import ROLE, ROLE_END
 from laila.lab.persistent.event_log import Event, EventLog
 from laila.lab.persistent.view import LabView, NodeView, Probe, look
@@ -84,7 +85,7 @@ def record(probe: Probe) -> None:
                 view = look(probe)
                 pages = {node.name: node.page for node in view.nodes if node.page}
                 reached = {"entrances": dict(probe.entrances()), "pages": pages}
-            except LabError as error:
+            except LailaError as error:
                 recorder.note_blindness(str(error))
             else:
                 recorder.note(view)
@@ -104,6 +105,7 @@ class Recorder:
         self._links: set[tuple[str, str]] = set()
         self._roles: set[tuple[str, str]] = set()
         self._seen: set[str] = set()
+        self._unready: set[str] = set()
         self._faults: dict[str, tuple[str, ...]] = {}
         """The nodes of each fault in the journal, which has it before the log does."""
         self._looked_at = 0.0
@@ -120,9 +122,11 @@ class Recorder:
         for node in view.nodes:
             self._add(self._life(node.name, node.started if node.state in _ALIVE else "", node.problem))
             self._add(self._links_of(node))
+            self._add(self._readiness(node))
             self._add(self._roles_of(node))
         for service in view.services:
             self._add(self._life(service.name, service.started, service.state))
+            self._add(self._readiness(service))
         self._looked_at = self._log.now() - INTERVAL
 
     def note_blindness(self, reason: str) -> None:
@@ -143,7 +147,12 @@ class Recorder:
                 self._seen.add(node)
             case "exit" | "kill":
                 self._starts.pop(node, None)
+                self._unready.discard(node)
                 self._links = {link for link in self._links if link[0] != node}
+            case "note" if event.get("is_ready"):
+                self._unready.discard(node)
+            case "note" if node:
+                self._unready.add(node)
             case "link":
                 self._links.add((node, event["peer"]))
             case "lost":
@@ -168,6 +177,14 @@ class Recorder:
             is_restart = name in self._seen
             text = f"{name} started again" if is_restart else f"{name} is running"
             yield {"what": "up", "text": text, "node": name, "start": start, "is_restart": is_restart}
+
+    def _readiness(self, one: NodeView | Service) -> Iterator[Event]:
+        name = one.name
+        if one.ready and name in self._unready:
+            yield {"what": "note", "text": f"{name} is ready", "node": name, "is_ready": True}
+        elif one.ready is False and name in self._starts and name not in self._unready:
+            text = f"{name} is not ready: {one.problem or one.state}"
+            yield {"what": "note", "text": text, "node": name, "is_ready": False}
 
     def _is_hit(self, name: str) -> bool:
         """Whether a fault was on this node at some time since the last look."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 
@@ -34,7 +34,7 @@ class NodeView:
     """The URL of its status page."""
     ready: bool | None = None
     problem: str = ""
-    """Why it is not ready, or how it has exited."""
+    """Why it is not ready, how it has exited, or how often it has crashed."""
     roles: tuple[str, ...] = ()
     lag: int | None = None
     """The number of log entries by which it is behind its leader."""
@@ -54,6 +54,8 @@ class ActiveFault:
     seconds_left: float | None
     restarted: Sequence[str]
     """The nodes that have restarted since the fault was last applied, and may be free of it."""
+    is_proven: bool = True
+    """False while a command is still injecting it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,6 +94,10 @@ class Probe:
     def __init__(self, driver: Driver) -> None:
         self.driver = driver
 
+    def judges(self, name: str) -> bool:
+        """Whether the verdicts of `examine` cover this node."""
+        return False
+
     def examine(self, nodes: Sequence[NodeView]) -> tuple[Sequence[NodeView], Sequence[Verdict]]:
         """Return the nodes with what they say about themselves, and the verdicts on the system. Raises LabError."""
         driver = self.driver
@@ -125,9 +131,20 @@ def look(probe: Probe) -> LabView:
     services: Sequence[Service] = ()
     with suppress(Unsupported):
         services = driver.require(Services).others()
+    others = [node for node in nodes if not probe.judges(node.name)]
+    verdicts = [*verdicts, *_troubles(others, services)]
     faults = active_faults(driver, {node.name: node.started for node in nodes})
     age = time.time() - run.created
     return LabView(run.run_id, run.driver, driver.topology.name, age, nodes, services, faults, verdicts)
+
+
+def _troubles(nodes: Sequence[NodeView], services: Sequence[Service]) -> Iterator[Verdict]:
+    """Name what is wrong with the user's own nodes and services, so that a healthy store is not the only headline."""
+    everything: list[NodeView | Service] = [*nodes, *services]
+    if broken := [one.name for one in everything if one.ready is False]:
+        yield Verdict("warn", f"not ready: {', '.join(broken)}")
+    if crashed := [one.name for one in everything if one.ready is not False and one.problem]:
+        yield Verdict("warn", f"has crashed: {', '.join(crashed)}")
 
 
 def active_faults(driver: Driver, starts: Mapping[str, str]) -> list[ActiveFault]:
@@ -139,6 +156,7 @@ def active_faults(driver: Driver, starts: Mapping[str, str]) -> list[ActiveFault
             entry.nodes,
             round(entry.until - time.time(), 1) if entry.until else None,
             restarted(entry.starts, starts),
+            is_proven=not entry.by,
         )
         for entry in fault_journal.open_entries(driver.run)
     ]
@@ -158,7 +176,7 @@ def _describe(driver: Driver, name: str) -> NodeView:
         node = replace(node, address=str(address) if address.port else address.host)
     with suppress(LabError):  # the driver has no services, or the node has just been removed
         service = driver.require(Services).of_node(name)
-        node = replace(node, ports=service.ports, ready=service.ready)
+        node = replace(node, ports=service.ports, ready=service.ready, problem=service.problem)
     return replace(node, ready=False) if state is NodeState.PAUSED else node
 
 

@@ -29,6 +29,7 @@ _UNRECORDED = Topology("unrecorded", (NodeSpec("node"),))
 """Stands in for the topology of a run without a record. Removing a run needs only its labels."""
 _ON_ENGINE = ("docker", "compose")
 _PASSWORDS = "passwords.json"
+_ENDING = "ending"
 _EXIT_TIMEOUT = 60.0
 """Seconds that a dying controller may still exist after its watchdog has noticed."""
 
@@ -63,8 +64,14 @@ def save_passwords(driver: Driver) -> None:
 def down(run: run_registry.Run) -> None:
     """Remove a lab. Raises LabError, listing what could not be removed."""
     with attached(run) as driver, uninterruptible():
+        (run.path / _ENDING).touch()
         if left := _end(driver):
             raise LabError(f"could not remove {', '.join(left)}; try again")
+
+
+def is_ending(run: run_registry.Run) -> bool:
+    """Whether `down` has begun to remove the lab, or has done so."""
+    return (run.path / _ENDING).exists() or not run.path.exists()
 
 
 def end_background(run: run_registry.Run) -> None:

@@ -41,7 +41,7 @@ function facts(node) {
   return [
     fact("Listening", node.listen),
     fact("Advertised as", node.advertise),
-    fact("Links up", `${up.length} of ${node.peers.length}`),
+    fact("Links up, with clients", `${up.length} of ${node.peers.length}`),
     fact("Running for", formatSpan(node.now - node.started)),
     fact("Version", node.version),
     fact("Id", node.id),
@@ -162,7 +162,7 @@ function keepContents(counts) {
 }
 
 follow("status.json", drawNode, {
-  silent: "This node does not answer. It may be frozen, overloaded or cut off. The page shows its last status.",
-  gone: "This node cannot be reached. It may have been stopped. The page shows its last status.",
+  silent: "This node does not answer. It may be frozen, overloaded or cut off.",
+  gone: "This node cannot be reached. It may have been stopped.",
 });
 poll("contents.json", CONTENTS_INTERVAL, keepContents, () => keepContents({}));

@@ -224,7 +224,7 @@ def test_a_service_that_has_ended() -> None:
     assert condition_met(container("exited", code=1), STARTED, "job", 0, 60)
     assert condition_met(container("exited"), COMPLETED, "job", 0, 60)
     with pytest.raises(
-        LabError, match=r"job exited with code 0 .* if it is a one-shot service, list only the other"
+        LabError, match=r"job exited with code 0 .* if it is a one-shot service, let another one"
     ):
         condition_met(container("exited"), HEALTHY, "job", 0, 60)
 

@@ -52,6 +52,17 @@ def test_a_restart_between_two_looks_is_recorded(log):
     assert told(log) == ["up: shop is running", "exit: shop went down", "up: shop started again"]
 
 
+def test_a_spell_of_bad_health_is_recorded_once(log):
+    def shop(ready):
+        return view(services=[Service("shop", "running", ready, "1", problem="" if ready else "no database")])
+
+    recorder = Recorder(log)
+    for ready in (True, False, False):
+        recorder.note(shop(ready))
+    Recorder(log).note(shop(True))
+    assert told(log)[1:] == ["note: shop is not ready: no database", "note: shop is ready"]
+
+
 def test_an_exit_under_a_fault_is_told_from_one_without(log):
     recorder = Recorder(log)
     recorder.note(view(running("a"), running("b")))

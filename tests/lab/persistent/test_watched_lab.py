@@ -11,6 +11,7 @@ from contextlib import closing, contextmanager
 from pathlib import Path
 from urllib.parse import urlsplit
 
+import psutil
 import pytest
 
 import laila
@@ -116,6 +117,28 @@ def test_the_status_shows_the_leader_the_faults_and_the_lost_quorum_in_80_column
     shown = subprocess.check_output([*LAILA, "lab", "status"], text=True, timeout=60)
     assert re.search(r"^node3 +not ready", shown, re.MULTILINE), shown
     assert max(map(len, shown.splitlines())) <= 80
+
+
+@pytest.mark.usefixtures("healthy")
+def test_a_node_that_freezes_outside_the_lab_is_shown_and_recorded():
+    run = persistent_labs.find(None)
+    page = urlsplit(node("node3")["page"])
+    listeners = (one for one in psutil.net_connections() if one.status == psutil.CONN_LISTEN)
+    (pid,) = {one.pid for one in listeners if one.laddr == (page.hostname, page.port)}
+    os.kill(pid, signal.SIGSTOP)
+    try:
+        assert "node3: it does not answer" in lab("status", "--run", run.run_id).stdout
+        wait_for_event("node3 is not ready: it does not answer")
+    finally:
+        os.kill(pid, signal.SIGCONT)
+    log = EventLog(run)
+    wait_until(lambda: [one for one in log.events() if "is_ready" in one][-1]["is_ready"], "its recovery")
+
+
+@pytest.mark.usefixtures("healthy")
+def test_members_that_are_found_by_name_have_the_names_of_their_links():
+    shown = json.loads(lab("exec", "node1", "--", "laila", "status", "--json").stdout)
+    assert sorted(member["name"] for member in shown["replicas"][0]["members"]) == ["node1", "node2", "node3"]
 
 
 @pytest.mark.usefixtures("healthy")

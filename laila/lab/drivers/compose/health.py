@@ -28,7 +28,10 @@ _UNITS = {"h": 3600, "m": 60, "s": 1, "ms": 1e-3, "us": 1e-6, "µs": 1e-6, "ns":
 _LOG_LINES = 200
 _NO_PROGRAM = re.compile(r"executable file not found|^/bin/(ba)?sh: .*not found$", re.MULTILINE)
 _NOT_HEALTHY = ("starting", "unhealthy", "reset")  # podman 5.8.2 reports `reset` after a change of limits
-_ONE_SHOT_HINT = "; if it is a one-shot service, list only the other services in [[nodes]]"
+_ONE_SHOT_HINT = (
+    "; if it is a one-shot service, let another one depend on it with `condition: service_completed_successfully`, "
+    "or name this file in a topology file whose [[nodes]] are the other services"
+)
 
 
 def condition_met(

@@ -7,7 +7,8 @@ from typing import Any
 
 from laila.errors import LabError
 from laila.lab.drivers.docker.nodes import ContainerDriver
-from laila.lab.drivers.services import Service, Services
+from laila.lab.drivers.error_lines import error_lines
+from laila.lab.drivers.services import Service, Services, restart_problem
 from laila.system.host_port import WILDCARDS, format_address
 
 
@@ -34,14 +35,17 @@ class ContainerServices(Services):
             return Service(
                 name, f"exited with code {state['ExitCode']}", False if state["ExitCode"] else None
             )
+        problem = restart_problem(container.attrs.get("RestartCount", 0))
         if state["Status"] not in ("running", "paused"):
-            return Service(name, state["Status"], ready=False)
+            return Service(name, state["Status"], ready=False, problem=problem)
         ports = self._ports(container)
         if state["Status"] == "paused":
             return Service(name, "paused", False, state["StartedAt"], ports)
         health = (state.get("Health") or {}).get("Status")
         ready = health == "healthy" if health else None
-        return Service(name, health or "running", ready, state["StartedAt"], ports)
+        if health == "unhealthy":
+            problem = _health_problem(state["Health"])
+        return Service(name, health or "running", ready, state["StartedAt"], ports, problem)
 
     def _ports(self, container: Any) -> dict[str, str]:
         ports = {}
@@ -52,3 +56,9 @@ class ContainerServices(Services):
                     host = self._driver.engine.client.endpoint.machine or WILDCARDS[host]
                 ports[port] = format_address(host, int(bindings[0]["HostPort"]))
         return ports
+
+
+def _health_problem(health: dict[str, Any]) -> str:
+    last_check = (health.get("Log") or [{}])[-1]
+    output = "; ".join(error_lines(last_check.get("Output", "")))
+    return f"its health check fails: {output}" if output else "its health check fails"

@@ -15,7 +15,7 @@ from laila.lab.drivers.error_lines import error_lines
 from laila.lab.drivers.kubernetes import pod_status
 from laila.lab.drivers.kubernetes.namespace import RUN_LABEL
 from laila.lab.drivers.kubernetes.pods import NodePods, workload_of
-from laila.lab.drivers.services import Service, Services
+from laila.lab.drivers.services import Service, Services, restart_problem
 
 _LOG_LINES = 2000
 
@@ -125,6 +125,9 @@ def _describe(name: str, pod: Any | None) -> Service:
         return Service(name, "completed")
     ids = [pod_status.container_id(pod, container.name) for container in pod.spec.containers]
     started = " ".join(ids) if all(ids) else ""
+    problem = restart_problem(sum(status.restart_count for status in pod_status.statuses(pod)))
     if pod_status.is_ready(pod):
-        return Service(name, "ready", True, started)
-    return Service(name, "not ready" if started else pod_status.progress(pod), False, started)
+        return Service(name, "ready", True, started, problem=problem)
+    return Service(
+        name, "not ready" if started else pod_status.progress(pod), False, started, problem=problem
+    )

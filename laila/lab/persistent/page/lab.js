@@ -35,19 +35,22 @@ function serviceRows(services) {
   const startButton = (service) => (service.started ? null : actionButton("Start", "start", service.name));
   const columns = [
     ["Service", (service) => withDot(level(service), service.name)],
-    ["State", (service) => [service.state, " ", startButton(service)]],
+    ["State", (service) => [service.state, " ", startButton(service), note(service.problem)]],
     ["Published ports", publishedPorts],
   ];
   return rows(services, (service) => service.name, columns);
 }
 
 function faultRows(faults) {
-  const doubt = ({restarted}) => restarted.length > 0 && `It may no longer apply: ${restarted.join(", ")} restarted.`;
+  const doubt = ({restarted, is_proven}) => {
+    if (!is_proven) return "It is still being injected.";
+    return restarted.length > 0 && `It may no longer apply: ${restarted.join(", ")} restarted.`;
+  };
   const columns = [
     ["Active fault", (fault) => [withDot("warn", fault.fault), note(doubt(fault))]],
     ["Nodes", (fault) => fault.nodes.join(", ")],
     ["Ends in", (fault) => (fault.seconds_left === null ? UNKNOWN : formatSpan(fault.seconds_left)), "number"],
-    ["", (fault) => actionButton("Heal", "heal", fault.id), "number"],
+    ["", (fault) => (fault.is_proven ? actionButton("Heal", "heal", fault.id) : null), "number"],
   ];
   return rows(faults, (fault) => fault.id, columns, "No active faults.");
 }
@@ -101,7 +104,7 @@ function drawLab(lab) {
 }
 
 follow(withToken("state.json"), drawLab, {
-  silent: "The lab is slow to answer. The page shows its last state.",
-  gone: "The page's server has ended, or the lab was removed. The page shows its last state.",
+  silent: "The lab is slow to answer.",
+  gone: "The page's server has ended, or the lab was removed.",
 });
 poll(withToken("locks.json"), LOCKS_INTERVAL, drawLocks, drawUnknownLocks);

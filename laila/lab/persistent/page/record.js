@@ -4,7 +4,7 @@
 const data = JSON.parse($("data").textContent);
 const timeline = createTimeline($("timeline"), data);
 const restarts = data.events.filter((event) => event.is_restart);
-const changes = data.events.filter((event) => event.is_restart || ["exit", "kill"].includes(event.what));
+const changes = data.events.filter((event) => event.is_restart || "is_ready" in event || ["exit", "kill"].includes(event.what));
 const eventLines = (events) => events.map((event) => `${formatSeconds(event.t).padStart(11)}  ${event.text}`).join("\n");
 
 document.title = `${data.topology} · laila lab`;

@@ -35,7 +35,8 @@ function follow(url, draw, excuses) {
     const isStale = excuse !== "" || age > STALE_AFTER;
     document.body.classList.toggle("stale", isStale);
     if (hasAnswered) patch($("fresh"), [isStale ? `updated ${formatSpan(age / 1000)} ago` : "live"]);
-    patch($("stale"), isStale ? [excuse || excuses.silent] : []);
+    const remains = hasAnswered ? " The page shows its last state." : "";
+    patch($("stale"), isStale ? [(excuse || excuses.silent) + remains] : []);
     if (isStale) draw(null);
   }
 
