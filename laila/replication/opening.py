@@ -15,6 +15,7 @@ from laila.errors import (
     Closed,
     LailaError,
     MixedReplicas,
+    NotFound,
     NotLeader,
     QuorumLost,
     UnknownService,
@@ -95,6 +96,10 @@ def _await_store(client: Client, *, create: bool, restoring: bool) -> None:
                 refuse_pools(client)  # without waiting for a node that is down
             if transport.store or time.monotonic() > deadline:
                 break
+        except NotFound:
+            # Nodes that have just started for a restore are about to create their store.
+            if not restoring or time.monotonic() > deadline:
+                raise
         except QuorumLost, MixedReplicas:
             if time.monotonic() > deadline or not isinstance(transport, RemoteTransport):
                 raise
