@@ -4,7 +4,7 @@
 #   docker compose -f compose/shared-volume.yaml -f compose/nfs-volume.yaml up --wait
 #
 # User 10001 must be able to write in the exported directory. laila needs no special mount options; see
-# docs/library/shared.md. Containers on one host share one NFS client, so check the volume together with another host.
+# docs/operate/volumes.md. Containers on one host share one NFS client, so check the volume together with another host.
 volumes:
   shared:
     driver_opts:

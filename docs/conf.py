@@ -2,10 +2,6 @@
 
 Sphinx with MyST builds the site. MyST reads CommonMark, as a repository's page does, so a page looks the same in both
 places. MkDocs and Zensical read another dialect of Markdown. The theme Furo loads no font or script from another host.
-
-The reference is not in the repository. Each build generates it from the docstrings and the parsers of the commands, so
-it cannot be out of date. The docstrings are Markdown, which Sphinx's autodoc does not read; `docs/site` has the
-extension that does.
 """
 
 import atexit
@@ -23,16 +19,14 @@ atexit.register(gc.freeze)
 project = "laila"
 release = laila.__version__
 extensions = ["myst_parser", "generated"]
+root_doc = "README"
 source_suffix = {".md": "markdown"}
-exclude_patterns = ["site", "examples/*/**"]
+exclude_patterns = ["site", "examples/*/**", "evidence/README.md"]
 
 nitpicky = True  # a link without a target is a warning, and tools/docs makes warnings errors
-nitpick_ignore_regex = [("py:.*", ".*")]  # signatures also name types of other packages
 myst_heading_anchors = 4  # the same anchors as on a repository's page
 highlight_language = "text"
 smartquotes = False  # else `--flag` in a heading becomes a dash
-toc_object_entries_show_parents = "hide"
-python_maximum_signature_line_length = 90
 
 html_theme = "furo"
 html_title = "laila"
@@ -41,7 +35,7 @@ html_css_files = ["site.css"]
 html_favicon = "site/static/icon.svg"
 html_copy_source = False
 html_show_copyright = False
-_COLOURED = ("brand-primary", "brand-content", "brand-visited", "api-name", "api-pre-name")
+_COLOURED = ("brand-primary", "brand-content", "brand-visited")
 html_theme_options = {
     f"{scheme}_css_variables": {f"color-{name}": colour for name in _COLOURED}
     for scheme, colour in (("light", "#0b6e56"), ("dark", "#5fd4b0"))

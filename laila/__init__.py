@@ -12,7 +12,7 @@ Wrap a value in an entry, `memorize` it in a pool, and `remember` it by its id o
 An application gets the entries, locks, artifacts and tasks of a cluster from `laila.connect`. To work on another
 process's memory, call `laila.listen` there and `laila.add_peer` here, and pass `policy=`.
 
-See docs/index.md and `laila --help` for more.
+See docs/README.md and `laila --help` for more.
 """
 
 # Importing this module does three unusual things, each for the programs that were written for the public LAILA library:

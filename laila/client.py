@@ -92,7 +92,7 @@ def connect(
 
     Nothing is contacted until the first call, so the result can be a global of a module. One node is enough: the client
     learns of the others, and goes on with them when that one fails. A directory is opened at once as an embedded store,
-    which needs no node and no secret. docs/library/connection.md has the details.
+    which needs no node and no secret. docs/use/connect.md has the details.
 
     Example:
         >>> import laila

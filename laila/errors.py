@@ -168,7 +168,7 @@ class InvalidRequest(BadValue):
     def to(cls, receiver: str, problem: str) -> InvalidRequest:
         """Return the error for a request to a receiver such as "a replica"."""
         return cls(
-            f"this is not a valid request to {receiver}: {problem}; see docs/reference/wire.md",
+            f"this is not a valid request to {receiver}: {problem}; see docs/internals/wire.md",
             problem=problem,
         )
 

@@ -1,6 +1,6 @@
 """The simple interface of the public MAIF library: write `laila.maif` in place of `maif_api`.
 
-docs/library/coming-from-maif.md lists what is the same, what differs and what is refused.
+docs/reference/coming-from.md lists what is the same, what differs and what is refused.
 """
 
 from __future__ import annotations

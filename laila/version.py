@@ -7,7 +7,7 @@ from pathlib import Path
 
 VERSION = "0.2.0"
 LEVEL = 2
-"""The compatibility level. A release raises it if it adds to a message or a format (docs/operate/compatibility.md)."""
+"""The compatibility level. A release raises it if it adds to a message or a format (docs/operate/upgrades.md)."""
 STAMP = Path(__file__).with_name("BUILD")
 """In a wheel or an image, this file has the commit, or `RELEASE`. system/stamping.py writes it."""
 RELEASE = "release"

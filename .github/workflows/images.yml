@@ -72,7 +72,7 @@ jobs:
             org.opencontainers.image.licenses=MIT
             org.opencontainers.image.version=${{ steps.name.outputs.version }}
             org.opencontainers.image.created=${{ steps.name.outputs.created }}
-            org.opencontainers.image.documentation=${{ github.server_url }}/${{ github.repository }}/blob/${{ github.sha }}/docs/operate/node.md
+            org.opencontainers.image.documentation=${{ github.server_url }}/${{ github.repository }}/blob/${{ github.sha }}/docs/reference/settings.md
             org.opencontainers.image.base.name=${{ env.BASE_IMAGE }}
             org.opencontainers.image.base.digest=${{ steps.base.outputs.digest }}
       - uses: docker/build-push-action@v6

@@ -20,5 +20,5 @@ ARG BASE_IMAGE
 LABEL org.opencontainers.image.base.name="${BASE_IMAGE}" \
       org.opencontainers.image.title="laila fault agent" \
       org.opencontainers.image.description="For the lab: shares a node's network and injects faults into it" \
-      org.opencontainers.image.documentation="docs/lab/faults.md" \
+      org.opencontainers.image.documentation="docs/test/faults.md" \
       org.opencontainers.image.licenses="MIT"

@@ -11,7 +11,7 @@
 # The lab builds it on first use, and so does `laila lab image node`. The build context is the project: either its
 # sources, or what laila/promises/images.py writes from the installed package.
 #
-# Builds are reproducible, except for the layer that removes pip (docs/operate/images.md): bytecode has no timestamps,
+# Builds are reproducible, except for the layer that removes pip (images/README.md): bytecode has no timestamps,
 # and SETTLE sets the mtime of every added file to 1980-01-01, the earliest date that zip supports.
 #
 # On a network with a private certificate authority or package index, pass the optional build secrets `ca` and
@@ -115,5 +115,5 @@ ARG BASE_IMAGE
 LABEL org.opencontainers.image.base.name="${BASE_IMAGE}" \
       org.opencontainers.image.title="laila node" \
       org.opencontainers.image.description="A peer: its memory is served to other peers over mutual TLS" \
-      org.opencontainers.image.documentation="docs/operate/node.md" \
+      org.opencontainers.image.documentation="docs/reference/settings.md" \
       org.opencontainers.image.licenses="MIT"

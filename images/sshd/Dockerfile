@@ -50,5 +50,5 @@ ARG BASE_IMAGE
 LABEL org.opencontainers.image.base.name="${BASE_IMAGE}" \
       org.opencontainers.image.title="a machine for the ssh driver" \
       org.opencontainers.image.description="For tests of the lab: sshd, laila, iptables" \
-      org.opencontainers.image.documentation="docs/lab/drivers.md" \
+      org.opencontainers.image.documentation="docs/test/drivers.md" \
       org.opencontainers.image.licenses="MIT"

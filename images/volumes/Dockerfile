@@ -61,5 +61,5 @@ ARG BASE_IMAGE
 LABEL org.opencontainers.image.base.name="${BASE_IMAGE}" \
       org.opencontainers.image.title="laila node with network volumes" \
       org.opencontainers.image.description="For the lab: nodes that serve GlusterFS, sshfs or s3fs to each other" \
-      org.opencontainers.image.documentation="docs/library/shared.md" \
+      org.opencontainers.image.documentation="docs/operate/volumes.md" \
       org.opencontainers.image.licenses="MIT"

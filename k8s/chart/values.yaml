@@ -36,7 +36,7 @@ credentials:
   app: {write: [app]}
   # reporting: {read: [app], write: [reports], generation: 2}
 
-# The nodes' environment (docs/operate/node.md). These variables take precedence over those that the chart sets.
+# The nodes' environment (docs/reference/settings.md). These variables take precedence over those that the chart sets.
 # Each value is a string or {valueFrom: …}, so quote numbers and words like yes. LAILA_GRACE is a number of seconds.
 env:
   LAILA_GRACE: 20

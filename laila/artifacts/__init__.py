@@ -1,6 +1,6 @@
 """Signed artifacts: read, verify and write MAIF 2.1 files. `laila.stores` shares them between programs.
 
-It may import `pools` and the packages below it. Start reading at docs/reference/maif.md for the format, and then at
+It may import `pools` and the packages below it. Start reading at docs/internals/maif.md for the format, and then at
 `artifact.py`. The names below are imported on first use.
 """
 

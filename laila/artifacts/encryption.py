@@ -1,4 +1,4 @@
-"""Encrypted items: AES-256-GCM over a block's type, metadata and data. docs/reference/maif.md describes the bytes.
+"""Encrypted items: AES-256-GCM over a block's type, metadata and data. docs/internals/maif.md describes the bytes.
 
 An encrypted item is stored as a BINA block, and signed like any other. So every MAIF reader verifies the file without
 the key, and none mistakes the ciphertext for text. The format's flag "encrypted" is not set: it names no cipher and no

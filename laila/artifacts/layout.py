@@ -1,7 +1,7 @@
 """The bytes of a MAIF 2.1 file: sizes, offsets and fixed records, all big-endian; no I/O.
 
 Sections follow each other without a gap: file header, blocks, provenance, security, index, footer.
-docs/reference/maif.md describes the fields, and how they are signed and hashed.
+docs/internals/maif.md describes the fields, and how they are signed and hashed.
 
 The lineage of a named artifact is a signed META block that ends each version. It has the artifact's name, the version's
 sequence number, the Merkle root of the version before it (the parent), and the fencing token under which it was

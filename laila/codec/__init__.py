@@ -1,4 +1,4 @@
-"""Turns values into bytes and back, with their types. It never uses pickle or eval. Format: docs/reference/codec.md.
+"""Turns values into bytes and back, with their types. It never uses pickle or eval. Format: docs/internals/codec.md.
 
 Most values are a few dicts and lists of scalars. For these, one fast check of the types is enough, and msgpack does the
 rest. All others use the encoder and decoder trees. Received bytes are not trusted: every error in them raises Corrupt

@@ -1,4 +1,4 @@
-"""Arrays: encodes numpy arrays and scalars as a dtype, a shape, an order and bytes. See docs/reference/codec.md.
+"""Arrays: encodes numpy arrays and scalars as a dtype, a shape, an order and bytes. See docs/internals/codec.md.
 
 The bytes are not copied when the array is one block of memory, and a decoded array uses the received bytes directly. A
 dtype has its own description: a string for plain types, a packed list for structured ones. Both are checked before

@@ -3,7 +3,7 @@
 The tree is rebuilt in place, from the outside in; parts without type tags are not changed. Depth is counted on the way
 down, and every buffer must be used exactly once; only tensors may share one.
 
-A type tag is the first item of an array that represents a type other than list. See docs/reference/codec.md. It
+A type tag is the first item of an array that represents a type other than list. See docs/internals/codec.md. It
 is extension 0 with one byte, so every head with type tags contains the bytes d4 00, and a head without them can be
 decoded by msgpack alone. Type tags cannot be hashed, so unpacking fails when one is used as a key. Each tag has one
 builder, which checks all its input.

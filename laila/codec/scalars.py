@@ -1,4 +1,4 @@
-"""Scalars: values without parts, each encoded as one msgpack extension. See docs/reference/codec.md.
+"""Scalars: values without parts, each encoded as one msgpack extension. See docs/internals/codec.md.
 
 One fixed table covers both directions. Types are matched exactly, so a subclass is never encoded as its base. decimal,
 zoneinfo and pathlib are not imported here, to keep the import fast: before the program imports them, no value of their

@@ -42,12 +42,12 @@ def prepare_for_command(topology: Topology, argv: Sequence[str], plan: Plan | No
     source = topology.source
     if isinstance(source, KubernetesSpec):
         raise BadConfig(
-            f"{CommandAccess.missing}. On Kubernetes, write rules instead (docs/lab/kubernetes.md)"
+            f"{CommandAccess.missing}. On Kubernetes, write rules instead (docs/test/kubernetes.md)"
         )
     if not (isinstance(source, ComposeSpec) and source.files):
         raise BadConfig(
             f"{CommandAccess.missing}. If the tests start containers of their own, as with testcontainers, give those "
-            "to Lab.adopt (docs/lab/testing.md)"
+            "to Lab.adopt (docs/test/drivers.md)"
         )
     topology = prepare_for_faults(topology, plan or Plan(faults=topology.faults or ()))
     if not topology.state_mib:

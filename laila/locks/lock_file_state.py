@@ -9,7 +9,7 @@ and lets them go first.
    Under gevent and eventlet a waiter polls instead. So it does on SMB, where no file is kept open either: after a
    reconnection, the client goes on believing in a lost lock until every descriptor of that file is closed.
    It also polls on NFSv3, where Linux may give one grant to the blocked requests of several network namespaces
-   (findings/nfs3-grant-wakes-other-namespace.sh).
+   (docs/evidence/nfs3-grant-wakes-other-namespace.sh).
 3. Beside that thread, a waiter also tries by itself every RETRY_INTERVAL seconds: some file systems wake blocked
    requests late.
 4. While others read and a writer waits for them, a new reader stays out until that writer was served, has left, or has

@@ -265,7 +265,7 @@ class PostgresService(LockService):
         )
         self.require_open()
         if not granted and not session.broken:
-            # A wait may fail after the lock was granted (findings/postgres-lock-timeout-keeps-advisory-lock.sh).
+            # A wait may fail after the lock was granted (docs/evidence/postgres-lock-timeout-keeps-advisory-lock.sh).
             _on_own_backend(session, "pg_advisory_unlock_all() IS NOT NULL")
         return granted
 

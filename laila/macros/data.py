@@ -1,4 +1,4 @@
-"""The pools under the names of the public LAILA library. docs/library/coming-from-laila.md has the table.
+"""The pools under the names of the public LAILA library. docs/reference/coming-from.md has the table.
 
 For a local kind of pool that laila does not have, an equivalent one is substituted with a warning. A kind that needs
 an unsupported service raises BadConfig, which names the pool to use instead.

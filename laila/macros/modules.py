@@ -105,6 +105,6 @@ def find_spec(name: str) -> ModuleSpec:
         return ModuleSpec(name, _AliasLoader(), is_package=True)
     reason = (
         unsupported_reason(relative)
-        or ": see docs/library/coming-from-laila.md for the parts of the public library that laila has"
+        or ": see docs/reference/coming-from.md for the parts of the public library that laila has"
     )
     raise ModuleNotFoundError(f"No module named {name!r}{reason}")

@@ -112,12 +112,12 @@ class RemoteNode(HtmlRepr, ABC):
     @property
     def pools(self) -> list[dict[str, Any]]:
         """The pools that this node may use there: their `name`, `kind`, `durable`, `replica`, `read` and `write`."""
-        return self._query(Opcode.POOLS)  # type: ignore[no-any-return]  # the answer to POOLS, see docs/reference/wire.md
+        return self._query(Opcode.POOLS)  # type: ignore[no-any-return]  # the answer to POOLS, see docs/internals/wire.md
 
     @property
     def peers(self) -> list[dict[str, Any]]:
         """The node's own peers, each as a dict of `LinkInfo` fields."""
-        return self._query(Opcode.PEERS)  # type: ignore[no-any-return]  # the answer to PEERS, see docs/reference/wire.md
+        return self._query(Opcode.PEERS)  # type: ignore[no-any-return]  # the answer to PEERS, see docs/internals/wire.md
 
     def ask(self, service: str, question: dict[str, Any], *, timeout: float | None = None) -> dict[str, Any]:
         """Call a service of the node and return its answer. An error that the service raises is raised here.

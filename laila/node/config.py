@@ -273,7 +273,7 @@ class NodeConfig:
         settings.limits,
         "NAME=VALUE,…",
         "named limits, such as max_body=64MiB or request_timeout=60s; in a file, the table [limits]; "
-        "docs/operate/node.md lists them",
+        "docs/reference/settings.md lists them",
     )
     places: Mapping[str, str] = field(default_factory=dict)
 

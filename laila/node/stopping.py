@@ -48,7 +48,7 @@ SURVEY_TIMEOUT = 2.0
 
 @dataclass(frozen=True, slots=True)
 class StopVerdict:
-    """The answer of `/may-stop`. The codes are listed in docs/operate/node.md."""
+    """The answer of `/may-stop`. The codes are listed in docs/operate/upgrades.md."""
 
     code: str
     reason: str

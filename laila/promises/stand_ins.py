@@ -1,6 +1,6 @@
 """What the check of a deployment leaves unchecked, because it replaces or bypasses parts of it.
 
-The lab runs a copy, with clients inside the nodes' containers. docs/lab/promises.md lists everything in which that copy
+The lab runs a copy, with clients inside the nodes' containers. docs/test/check.md lists everything in which that copy
 differs. For each difference, the real thing is judged in some harmless way, or else a function here yields a `Gap`, and
 the promise's own line says "not checked" with the reason:
 

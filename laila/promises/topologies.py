@@ -41,7 +41,7 @@ def load(name_or_file: str, nodes: int | None = None, *, context: str = "") -> T
     if setting := _kubernetes_setting(name_or_file):
         raise BadConfig(
             f"{name_or_file} is not a topology; give a .toml or a compose file. For Kubernetes, write a .toml file "
-            f"with `{setting}` under [kubernetes], and test it with rules (docs/lab/kubernetes.md); "
+            f"with `{setting}` under [kubernetes], and test it with rules (docs/test/kubernetes.md); "
             "an existing test command needs a compose file"
         )
     paths = [Path(name_or_file)]

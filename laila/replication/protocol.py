@@ -1,4 +1,4 @@
-"""The requests that a member answers. docs/reference/replica-service.md describes their answers.
+"""The requests that a member answers. docs/internals/replica-service.md describes their answers.
 
 Every request passes through `parse` where it arrives, also within one process. So a handler can trust the types and
 bounds of its fields, and checks only what depends on the member's state.

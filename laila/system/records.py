@@ -15,7 +15,7 @@ def without_defaults(record: Struct) -> tuple[Any, ...]:
     """Return a record as the array that msgspec sends, but without the last fields if they have their defaults.
 
     A node that does not know such a field can then read the request. msgspec's own `omit_defaults` has no effect on
-    arrays (findings/msgspec-array-keeps-defaults.sh).
+    arrays (docs/evidence/msgspec-array-keeps-defaults.sh).
     """
     values = astuple(record)
     length = len(values)

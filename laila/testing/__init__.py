@@ -9,7 +9,7 @@
         lab.run("register", client=MyClient).check()
 
 `MyClient(node)` needs a method `invoke(op)` that returns `ok(value)`, `fail(reason)` or `unknown(reason)`.
-For operations and rules of your own, subclass `RuleBasedWorkload`. See docs/lab/testing.md.
+For operations and rules of your own, subclass `RuleBasedWorkload`. See docs/test/rules.md.
 
 This package owns the pytest plugin and the testcontainers module. It may import every package but `cli`. Start reading
 at `plugin.py`, and then at `lab.py`.

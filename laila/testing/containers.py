@@ -1,6 +1,6 @@
 """A testcontainers module for laila: one node, or a cluster, for tests that only need something to talk to.
 
-It requires the `lab` extra. See docs/library/testcontainers.md.
+It requires the `lab` extra. See docs/use/recipes.md.
 
 `LailaCluster` advertises network aliases, not mapped ports. Other containers can reach them, and they survive a
 restart. The test still uses mapped ports, because a store recognises a member by its identity at any address.

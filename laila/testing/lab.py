@@ -304,7 +304,7 @@ class Lab:
         clients: int | None = None,
         clients_on: str | Sequence[str] = (),
     ) -> TrialResult:
-        """Search for the faults that make the workloads fail, and shrink them. See docs/finder/campaigns.md.
+        """Search for the faults that make the workloads fail, and shrink them. See docs/test/campaigns.md.
 
         Example:
             lab.campaign(Shop).check()

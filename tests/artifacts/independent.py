@@ -1,4 +1,4 @@
-"""A reader of MAIF 2.1 that shares no line with laila: written from docs/reference/maif.md, for what laila writes."""
+"""A reader of MAIF 2.1 that shares no line with laila: written from docs/internals/maif.md, for what laila writes."""
 
 from __future__ import annotations
 

@@ -49,7 +49,7 @@ def test_every_kind_is_hidden_with_its_title_and_metadata() -> None:
 
 @pytest.mark.parametrize("origin", ["secret", "identity"])
 def test_the_bytes_are_those_of_the_page(origin: str) -> None:
-    """Decrypted with nothing but docs/reference/maif.md. A change here makes existing files unreadable."""
+    """Decrypted with nothing but docs/internals/maif.md. A change here makes existing files unreadable."""
     secret = new_secret() if origin == "secret" else None
     artifact = create_maif("agent", secret=secret) if secret else create_maif("agent", True)
     artifact.add_text("same", "T")

@@ -331,5 +331,5 @@ def test_a_changed_unsigned_or_foreign_file_fails_verification(stranger: Identit
 
 
 def test_the_page_names_every_function() -> None:
-    page = (HERE.parents[1] / "docs/library/coming-from-maif.md").read_text(encoding="utf-8")
+    page = (HERE.parents[1] / "docs/reference/coming-from.md").read_text(encoding="utf-8")
     assert [name for name in maif.__all__ if name not in page] == []

@@ -1,4 +1,4 @@
-"""Golden vectors: the bytes of docs/reference/codec.md. A change here makes what was stored before unreadable."""
+"""Golden vectors: the bytes of docs/internals/codec.md. A change here makes what was stored before unreadable."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The values of torch, JAX, pandas, polars, Arrow, xarray, scipy, Pillow and pydantic: docs/library/data-types.md.
+"""The values of torch, JAX, pandas, polars, Arrow, xarray, scipy, Pillow and pydantic: docs/use/types.md.
 
 They are all in this file, and each package is imported by a fixture: so one worker imports them, and none at
 collection. Tests with JAX are `real`: JAX warns at each later fork, so they run in a process of their own.

@@ -1,4 +1,4 @@
-"""A client program for the lab (docs/lab/clients.md) on `laila.connect`. It repeats no failed call."""
+"""A client program for the lab (docs/test/clients.md) on `laila.connect`. It repeats no failed call."""
 
 import json
 import sys

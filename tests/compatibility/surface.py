@@ -127,7 +127,7 @@ def _metrics(page: str) -> Iterator[str]:
 def _python() -> Iterator[str]:
     """Yield the names that the page of the API lists."""
     for kind, module_name, listed in re.findall(
-        r"generated: (module|names) (\S+)(.*) -->", API_PAGE.read_text()
+        r"reference: (module|names) (\S+)(.*) -->", API_PAGE.read_text()
     ):
         module = import_module(module_name)
         defined = [

@@ -1,4 +1,4 @@
-"""The web program of docs/library/workers.md counts every visit under real servers, across a restart of the nodes."""
+"""The web program of docs/use/recipes.md counts every visit under real servers, across a restart of the nodes."""
 
 import os
 import re
@@ -19,7 +19,12 @@ from tests.support.running_nodes import Nodes
 from tests.support.scheduling import DATA_PACKAGES
 
 pytestmark = [pytest.mark.real, DATA_PACKAGES]
-PROGRAMS = {block.section: block.text for block in pages.blocks("docs/library/workers.md")}
+PROGRAMS = {
+    "uvicorn": next(
+        one.text for one in pages.blocks("docs/use/recipes.md") if one.section == "An async web service"
+    ),
+    "gunicorn": pages.read("docs/examples/workers/web.py"),
+}
 USED_BEFORE_THE_FORK = "\ncluster.exists('settings').wait()\n"
 GUNICORN = f"{sys.executable} -m gunicorn --workers=2 --timeout=120 --preload --bind=fd://{{}}"
 UWSGI = (

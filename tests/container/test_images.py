@@ -59,10 +59,10 @@ def test_it_says_what_it_is(image: Any, engine: Any) -> None:
 
 
 def test_the_size_table_is_roughly_true(image: Any, engine: Any) -> None:
-    """docs/operate/images.md, by tools/release/image-sizes: what an image adds to its base, within a fifth or 3 MB."""
+    """images/README.md, by tools/release/image-sizes: what an image adds to its base, within a fifth or 3 MB."""
     name = image.tags[0].partition(":")[0].removeprefix("laila-")
     rows = re.findall(
-        r"^\| `(\w+)` \| \d+ MB \| (\d+) MB \|", (ROOT / "docs/operate/images.md").read_text(), re.MULTILINE
+        r"\| `laila-(\w+)` \|.*\| (\d+) MB \|", (ROOT / "images/README.md").read_text(), re.MULTILINE
     )
     base = engine.images.get(image.labels[f"{PREFIX}base.name"])
     own = (image.attrs["Size"] - base.attrs["Size"]) / MB

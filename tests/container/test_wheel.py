@@ -141,7 +141,7 @@ def test_a_new_project_is_green_and_with_the_readmes_line_broken_red(user: User)
 @pytest.mark.thorough
 def test_the_tutorial(user: User) -> None:
     def follow(section: str) -> str:
-        blocks = [one for one in pages.blocks("docs/tutorial.md") if one.section == section]
+        blocks = [one for one in pages.blocks("docs/test/first-test.md") if one.section == section]
         script = ""
         for block in (one for one in blocks if one.mark == "run by"):
             if block.language == "python":

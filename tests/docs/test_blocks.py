@@ -12,7 +12,6 @@ import importlib.util
 import json
 import os
 import re
-import runpy
 import shlex
 import signal
 import subprocess
@@ -41,7 +40,7 @@ from tests.support.scheduling import DATA_PACKAGES
 HERE = Path(__file__).parent
 FIXTURES = tomllib.loads((HERE / "fixtures.toml").read_text(encoding="utf-8"))
 BLOCKS = pages.every_block()
-OPTIONAL = ("torch", "pandas", "polars", "pyarrow", "jax", "xarray", "scipy")
+TRAINING = "docs/examples/README.md"
 IN_ORDER = ("run", "background until", "file", "output")
 MADE_BY_THE_READER = re.compile(
     r"compose/(.*secret\.txt|.*-credential\.txt|server\.txt|more-nodes\.yaml|old|\.env)|k8s/overlays/mine.*"
@@ -191,16 +190,15 @@ def steps(block: Block, fixture: dict[str, dict]) -> Iterator[tuple[str, str, st
 @pytest.mark.parametrize(
     "page",
     [
-        pytest.param(page, marks=DATA_PACKAGES if "import torch" in pages.read(page) else ())
+        pytest.param(page, marks=DATA_PACKAGES if page == TRAINING else ())
         for page in sorted({block.page for block in marked("run")})
     ],
 )
 def test_the_page_runs_from_top_to_bottom(page: str, tmp_path: Path) -> None:
     """Without a container engine, so that a lab takes plain processes."""
     blocks = [block for block in pages.blocks(page) if block.mark in IN_ORDER]
-    for name in re.findall(r"^import (\w+)", "".join(block.text for block in blocks), re.MULTILINE):
-        if name in OPTIONAL and not os.environ.get("CI") and importlib.util.find_spec(name) is None:
-            pytest.skip(f"{name} is not installed: run tools/lib/data-packages")
+    if page == TRAINING and not os.environ.get("CI") and importlib.util.find_spec("torch") is None:
+        pytest.skip("torch is not installed: run tools/lib/data-packages")
     run(blocks, tmp_path, fork=sys.platform == "linux" and not THOROUGH, DOCKER_HOST="unix:///no/engine")
 
 
@@ -300,6 +298,7 @@ def test_the_named_test_reads_the_section(block: Block) -> None:
 def laila_commands(shell: str) -> Iterator[list[str]]:
     """The arguments of each `laila` in a script, also behind `kubectl exec` or `ssh`, and inside quotes."""
     shell = re.sub(r"\$\{\w+:\+(.*?)\}", r"\1", shell)  # optional arguments are checked too
+    shell = re.sub(r" 2>", " >", shell)  # else the descriptor would count as an argument
     lexer = shlex.shlex(shell.replace("\\\n", " ").replace("\n", "\n;"), posix=True, punctuation_chars=True)
     lexer.whitespace_split = True
     words = [*lexer, ";"]
@@ -330,7 +329,7 @@ def test_commands_are_found_and_wrong_ones_refused() -> None:
 
 def test_the_examples_in_the_help_of_the_commands_are_accepted() -> None:
     """The reference shows them. Two spaces part a command from its explanation."""
-    text = "".join(runpy.run_path(str(ROOT / "docs/site/generated.py"))["commands"]())
+    text = pages.read("docs/reference/commands.md")
     text = re.sub(r"\\\n +", "", text)
     shell = "\n".join(
         line.split("  ")[0]

@@ -1,4 +1,4 @@
-"""The CI jobs in the documentation match their schemas, and use options that exist."""
+"""The CI jobs in docs/examples/ci match their schemas, and use options that exist."""
 
 from __future__ import annotations
 
@@ -15,15 +15,14 @@ from tests.support.inner_pytest import run_pytest
 pytestmark = pytest.mark.real
 
 SCHEMAS = {
-    "Races": ["vendor.github-workflows"],
-    "Your own tests": ["vendor.github-workflows"],
-    "GitLab": ["vendor.gitlab-ci", "--regex-variant=nonunicode"],
+    "races": ["vendor.github-workflows"],
+    "campaign": ["vendor.github-workflows"],
+    "gitlab": ["vendor.gitlab-ci", "--regex-variant=nonunicode"],
 }
 
 
-def job(section: str) -> str:
-    (block,) = [one for one in pages.blocks("docs/lab/ci.md") if one.section == section]
-    return block.text
+def job(name: str) -> str:
+    return pages.read(f"docs/examples/ci/{name}.yaml")
 
 
 def python(directory: Path, *argv: str) -> subprocess.CompletedProcess[str]:
@@ -32,12 +31,12 @@ def python(directory: Path, *argv: str) -> subprocess.CompletedProcess[str]:
     )
 
 
-@pytest.mark.parametrize("section", SCHEMAS)
-def test_the_job_matches_its_schema(section: str, tmp_path: Path) -> None:
-    (tmp_path / "job.yml").write_text(job(section))
-    (tmp_path / "misspelled.yml").write_text(job(section).replace("timeout", "timout"))
+@pytest.mark.parametrize("name", SCHEMAS)
+def test_the_job_matches_its_schema(name: str, tmp_path: Path) -> None:
+    (tmp_path / "job.yml").write_text(job(name))
+    (tmp_path / "misspelled.yml").write_text(job(name).replace("timeout", "timout"))
     done = python(
-        tmp_path, "check_jsonschema", "--builtin-schema", *SCHEMAS[section], "job.yml", "misspelled.yml"
+        tmp_path, "check_jsonschema", "--builtin-schema", *SCHEMAS[name], "job.yml", "misspelled.yml"
     )
     assert "misspelled.yml" in done.stdout, done.stderr
     assert "job.yml" not in done.stdout

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import functools
 import os
 import re
 import runpy
@@ -24,6 +25,11 @@ from tests.support.pages import ROOT
 PUBLIC = ("laila", "laila.pools", "laila.locks", "laila.maif", "laila.testing", "laila.macros.defaults")
 
 
+@functools.cache
+def reference():
+    return runpy.run_path(str(ROOT / "docs/site/reference.py"))
+
+
 @pytest.fixture(scope="module")
 def site(tmp_path_factory: pytest.TempPathFactory) -> Path:
     folder = tmp_path_factory.mktemp("site")
@@ -39,24 +45,47 @@ def test_the_site_loads_nothing_from_another_host(site: Path) -> None:
     loads = r"""(?:\bsrc=|<link\b[^>]*\bhref=|url\(|@import\s)["']?((?:https?:)?//[^"')\s]*)"""
     files = [*site.rglob("*.html"), *site.rglob("*.css"), *site.rglob("*.svg")]
     assert len(files) > len(pages.PAGES)
+    assert (site / "index.html").exists()
     assert [(file.name, url) for file in files for url in re.findall(loads, file.read_text("utf-8"))] == []
 
 
-@pytest.mark.real
-def test_the_reference_has_every_public_name_and_every_command(site: Path) -> None:
-    anchors = {
-        one
-        for page in site.glob("reference/*.html")
-        for one in re.findall(r' id="(.*?)"', page.read_text("utf-8"))
-    }
+@pytest.mark.parametrize("page", pages.GENERATED)
+def test_the_reference_is_up_to_date(page):
+    is_current = reference()["updated"](pages.read(page)) == pages.read(page)
+    assert is_current, "run ./tools/docs reference"
+
+
+def test_the_reference_has_every_public_name_and_every_command() -> None:
+    text = "".join(map(pages.read, pages.GENERATED))
+    headings = set(re.findall(r"^#+ (.*)", text, re.MULTILINE))
     names = {
         f"{module}.{name}" for module in PUBLIC for name in import_module(module).__all__ if name[0] != "_"
     }
-    names |= {f"laila.errors.{name}" for name in error_classes()}
-    names |= {f"laila-{name}" for name in COMMANDS} | {"laila-replicas-members", "laila.ReplicatedStore.save"}
-    names |= {f"laila-lab-{name.replace(' ', '-')}" for name in lab_cli.COMMANDS}
-    assert "laila.Future.resolve" not in anchors, "only other parts of laila use it"
-    assert names - anchors == {"laila.LailaError"}, "that one is listed with the errors"
+    names |= {f"laila.errors.{name}" for name in reference()["public_names"](errors)}
+    names |= {f"laila {name}" for name in COMMANDS} | {"laila replicas members", "ReplicatedStore.save"}
+    names |= {f"laila lab {name}" for name in lab_cli.COMMANDS}
+    assert "Future.resolve" not in headings, "only other parts of laila use it"
+    assert names - headings == {"laila.LailaError"}, "that one is listed with the errors"
+
+
+def test_the_manual_is_short():
+    apart = ("docs/internals/", "docs/examples/", *pages.GENERATED)
+    assert sum(len(pages.read(page).split()) for page in pages.PAGES if not page.startswith(apart)) <= 45_000
+    gains = pages.read("CHANGELOG.md").partition("### Upgrading")[0]
+    assert len(gains.split()) <= 700
+
+
+@pytest.mark.real
+def test_every_page_that_the_code_names_exists():
+    files = subprocess.check_output(["git", "ls-files", "-z"], cwd=ROOT, text=True).split("\0")
+    sources = [ROOT / file for file in files if file.startswith(("laila/", "compose/", "k8s/", "images/"))]
+    named = {
+        path
+        for source in sources
+        for path in re.findall(r"docs/[\w/-]+\.(?:md|sh)", source.read_text("utf-8", "replace"))
+    }
+    assert len(named) > 20
+    assert [path for path in named if not (ROOT / path).exists()] == []
 
 
 @pytest.mark.real
@@ -69,8 +98,8 @@ def test_a_broken_link_a_broken_anchor_and_an_unlisted_page_fail_the_build(tmp_p
     for name in ("tools/docs", "tools/lib/steps.sh"):
         shutil.copy(ROOT / name, tmp_path / name)
     (tmp_path / ".venv").symlink_to(sys.prefix)
-    (docs / "README.md").write_text("# All\n\n## Pages\n\n- [All](README.md)\n")
-    (docs / "index.md").write_text(
+    (docs / "README.md").write_text("# All\n\n## Pages\n\n- [Start](start.md)\n")
+    (docs / "start.md").write_text(
         "# Start\n\n[a](gone.md) [b](README.md#nowhere) [c](#lost) [d](README.md#pages)\n"
     )
     (docs / "unlisted.md").write_text("# Unlisted\n")
@@ -97,13 +126,15 @@ def test_the_readme_fits_two_screens_and_has_an_example_and_a_test() -> None:
 
 def test_one_sentence_says_what_laila_is() -> None:
     sentence = " ".join(SUMMARY.split())
-    for file in ("README.md", "docs/index.md", "pyproject.toml", "laila/__init__.py"):
+    for file in ("README.md", "docs/README.md", "pyproject.toml", "laila/__init__.py"):
         assert sentence in pages.read(file), file
 
 
-def test_the_index_of_the_findings_lists_each() -> None:
-    listed = re.findall(r"\]\(([\w-]+\.sh)\)", pages.read("findings/README.md"))
-    assert sorted(listed) == sorted(path.name for path in ROOT.glob("findings/*.sh"))
+@pytest.mark.real
+def test_each_script_of_the_evidence_is_cited():
+    argv = ["git", "grep", "--only-matching", "-h", "-E", r"evidence/[a-z0-9-]+\.sh"]
+    cited = set(subprocess.check_output(argv, cwd=ROOT, text=True).split())
+    assert cited == {f"evidence/{path.name}" for path in ROOT.glob("docs/evidence/*.sh")}
 
 
 def test_the_readme_of_the_tests_lists_every_folder() -> None:
@@ -133,19 +164,19 @@ def test_the_links_of_a_page_outside_the_site_lead_somewhere(page: str) -> None:
         assert (ROOT / path).exists(), path
         if anchor:
             headings = re.findall(r"^#+ (.*)", pages.read(path), re.MULTILINE)
-            assert anchor in [heading.lower().replace(" ", "-") for heading in headings], path
+            assert anchor in [heading.lower().replace(",", "").replace(" ", "-") for heading in headings], (
+                path
+            )
 
 
 def test_only_the_page_for_users_of_the_public_library_imports_its_macros() -> None:
     examples = [path for top in ("docs/examples", "k8s", "compose") for path in (ROOT / top).rglob("*")]
     files = {
-        *pages.PAGES,
+        *(page for page in pages.PAGES if page not in pages.GENERATED),
         *(str(one.relative_to(ROOT)) for one in examples if one.suffix in (".py", ".yaml")),
     }
     imports = re.compile(r"(from|import) laila\.macros|from laila import .*\bmacros")
-    assert [file for file in files if imports.search(pages.read(file))] == [
-        "docs/library/coming-from-laila.md"
-    ]
+    assert [file for file in files if imports.search(pages.read(file))] == ["docs/reference/coming-from.md"]
 
 
 def test_the_reference_renders_google_style_sections() -> None:
@@ -165,7 +196,7 @@ Returns:
     The link.
 
 It reconnects."""
-    convert = runpy.run_path(str(ROOT / "docs/site/generated.py"))["docstring_to_markdown"]
+    convert = reference()["docstring_to_markdown"]
     assert convert(docstring).split("\n\n") == [
         "Connect to \\<host>.",
         "**Example**",
@@ -185,10 +216,6 @@ def test_the_pages_hold_no_syntax_that_only_the_site_shows() -> None:
 
 
 # -- docs/reference/troubleshooting.md
-
-
-def error_classes() -> list[str]:
-    return runpy.run_path(str(ROOT / "docs/site/generated.py"))["public_names"](errors)
 
 
 def texts(module: ast.AST) -> Iterator[str]:

@@ -1,4 +1,4 @@
-"""The producer and the workers of docs/library/tasks.md, on a node that is restarted between two jobs of one name."""
+"""The producer and the workers of docs/use/tasks.md, on a node that is restarted between two jobs of one name."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.real
 WORKER, PRODUCER = (
-    block.text for block in pages.blocks("docs/library/tasks.md") if block.section == "A producer and workers"
+    block.text for block in pages.blocks("docs/use/tasks.md") if block.section == "A producer and workers"
 )
 
 

@@ -1,9 +1,10 @@
-"""The programs of docs/library/workers.md run with the real packages, against a node and on replicas."""
+"""The programs of docs/examples/workers run with the real packages, against a node and on replicas."""
 
 from __future__ import annotations
 
 import importlib.util
 import os
+import shutil
 import socket
 import subprocess
 import sys
@@ -24,9 +25,7 @@ from tests.support.scheduling import DATA_PACKAGES
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.real, DATA_PACKAGES]
-PROGRAMS = {block.section: block.text for block in pages.blocks("docs/library/workers.md")}
 POOLS = {"node": "alpha", "replicas": "cluster/shop"}
-FILES = {"PyTorch DataLoader": "train.py", "Dask": "squares.py", "gunicorn": "web.py"}
 Start = Callable[..., "subprocess.Popen[str]"]
 
 
@@ -59,10 +58,9 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, str]
 
 @pytest.fixture(params=POOLS)
 def start(request: pytest.FixtureRequest, cluster: dict[str, str], tmp_path: Path) -> Iterator[Start]:
-    """A function that starts Python in a folder with the page's files."""
+    """A function that starts Python in a folder with the example's files."""
     environ = cluster | {"LAILA_STORE": f"laila://{cluster['NODE']}/{POOLS[request.param]}"}
-    for section, name in FILES.items():
-        (tmp_path / name).write_text(PROGRAMS[section])
+    shutil.copytree(pages.ROOT / "docs/examples/workers", tmp_path, dirs_exist_ok=True)
     with ExitStack() as stack:
 
         def start(*arguments: str, **options: Any) -> subprocess.Popen[str]:

@@ -352,8 +352,8 @@ def test_prepared_volumes_are_used_only_if_allowed_and_then_named(
 
 
 def documented_faults() -> list[str]:
-    """The cluster faults of docs/lab/faults.md, and those of the commands in docs/lab/kubernetes.md."""
-    docs = CHART.parents[1] / "docs/lab"
+    """The cluster faults of docs/test/faults.md, and those of the commands in docs/test/kubernetes.md."""
+    docs = CHART.parents[1] / "docs/test"
     table = (docs / "faults.md").read_text().partition("## Cluster faults")[2].partition("\n## ")[0]
     cells = " ".join(re.findall(r"^\| (`.*?) \|", table, re.MULTILINE))
     commands = ",".join(re.findall(r"--faults (\S+)", (docs / "kubernetes.md").read_text()))

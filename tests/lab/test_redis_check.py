@@ -150,7 +150,7 @@ def test_a_server_that_forgets_what_it_acknowledged_is_illegal(checks: dict[str,
 def test_the_pages_count_the_clients_lines_rightly() -> None:
     count = sum(bool(line.strip()) for line in (FOREIGN / "client.py").read_text().splitlines())
     assert count <= 32, "it is to be a client of some 30 lines"
-    pages = [ROOT / "docs/lab/clients.md", Path(__file__)]
+    pages = [ROOT / "docs/test/clients.md", Path(__file__)]
     pages.append(Path(__file__).with_name("test_redis_topology.py"))
     for page in pages:
         assert re.findall(r"client(?: of|,) (\d+) lines", page.read_text()) == [str(count)], page

@@ -299,10 +299,10 @@ def test_files_of_its_state_keep_their_owner(driver: Driver) -> None:
 
 
 def test_the_pages_name_every_operation_and_workload() -> None:
-    page = (ROOT / "docs/lab/clients.md").read_text()
+    page = (ROOT / "docs/test/clients.md").read_text()
     named = set(re.findall(r"^\| `(\w+)`", page, re.MULTILINE))
     assert set(protocol.OPS) <= named
-    page = (ROOT / "docs/lab/workloads.md").read_text()
+    page = (ROOT / "docs/reference/workloads.md").read_text()
     assert {name for name in workloads.WORKLOADS if f"`{name}`" not in page} == set()
 
 

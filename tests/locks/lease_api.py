@@ -108,7 +108,7 @@ class Store:
         return self.change("ADDED", {**body, "metadata": {**body["metadata"], **given}})
 
     def replace(self, namespace: str, name: str, body: dict[str, Any]) -> dict[str, Any]:
-        if (namespace, name) not in self.objects:  # see findings/kubernetes-put-recreates-lease.sh
+        if (namespace, name) not in self.objects:  # see docs/evidence/kubernetes-put-recreates-lease.sh
             if uid := body["metadata"].get("uid"):
                 message = f"Precondition failed: UID in precondition: {uid}, UID in object meta: "
                 raise Refused(409, "Conflict", message, name=name, kind="leases")

@@ -26,7 +26,7 @@ def test_the_tutorials_run_verbatim_and_the_page_has_their_table() -> None:
     )
     rows = json.loads(done.stdout)
     assert [row["output"] for row in rows if row["required"] and row["error"]] == []
-    page = (ROOT / "docs/library/coming-from-laila.md").read_text()
+    page = (ROOT / "docs/reference/coming-from.md").read_text()
     for row in rows:
         assert (f" {row['number']} {row['title']}" in page) == bool(row["error"]), row
     assert f"The other {sum(not row['error'] for row in rows)} run" in page
@@ -49,7 +49,7 @@ def test_each_deep_module_has_its_names(name: str) -> None:
         ("from laila.entry import transformation_base64", "never by pickle"),
         ("from laila.macros.defaults import DefaultUDPProtocol", "use DefaultTCPProtocol"),
         ("from laila.data import MultiBuffer", "history=False"),
-        ("import laila.policy.unknown", "coming-from-laila.md"),
+        ("import laila.policy.unknown", "coming-from.md"),
         ("laila.data.MongoPool(nickname='m')", "PostgresPool"),
         ("laila.data.HDF5Pool(file_path='old.h5')", "cannot open its files"),
         ("laila.data.S3Pool(nickname='s')", "bucket_name="),

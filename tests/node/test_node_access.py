@@ -21,7 +21,7 @@ pytestmark = pytest.mark.real
 
 def test_commands_pass_rules_by_id_with_their_own_key(nodes: Nodes) -> None:
     cluster, key = configure(nodes), nodes.folder / "backup-key"
-    script = pages.commands("node.md", "Configuration")
+    script = pages.commands("access.md", "Access rules")
     script = script.replace("/var/lib/laila-backup", str(key)).replace(
         "/backups/", f"{nodes.folder}/backups/"
     )

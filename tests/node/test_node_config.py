@@ -292,8 +292,8 @@ def test_two_pools_do_not_share_a_file_under_any_name(tmp_path: Path) -> None:
 
 
 def test_every_key_and_limit_is_documented() -> None:
-    """docs/operate/node.md has a row for each key, its variable and flag, and for each limit."""
-    text = (ROOT / "docs/operate/node.md").read_text()
+    """docs/reference/settings.md has a row for each key, its variable and flag, and for each limit."""
+    text = (ROOT / "docs/reference/settings.md").read_text()
     missing = [key.name for key in KEYS if f"| `{key.name}` | `{key.env}` | `{key.flag}` |" not in text]
     missing += [
         limit.name for limit in dataclasses.fields(default_limits()) if f"| `{limit.name}` |" not in text

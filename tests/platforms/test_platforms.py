@@ -154,7 +154,10 @@ def test_the_lab_checks_containers_and_names_the_faults_that_it_cannot_make(desk
         "kill-holder",
     }  # these need pods, or a shared volume
     page = (
-        (ROOT / "docs/library/platforms.md").read_text().partition("| not possible |")[2].partition("\n\n")[0]
+        (ROOT / "docs/reference/platforms.md")
+        .read_text()
+        .partition("| not possible |")[2]
+        .partition("\n\n")[0]
     )
     assert lacking == set(re.findall(r"`([a-z-]+)`", page))
     assert "needs Linux" in found["driver", "process"]["detail"]
@@ -179,4 +182,4 @@ def test_the_scripts_say_that_they_need_linux(tmp_path: Path) -> None:
     done = subprocess.run(
         [ROOT / "tools/lab", "--help"], env=environment, capture_output=True, text=True, timeout=60
     )
-    assert (done.returncode, "docs/library/platforms.md" in done.stderr) == (3, True)
+    assert (done.returncode, "docs/reference/platforms.md" in done.stderr) == (3, True)

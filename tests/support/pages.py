@@ -15,6 +15,8 @@ from markdown_it import MarkdownIt
 
 ROOT = Path(__file__).parents[2]
 PAGES = ["README.md", *sorted(str(path.relative_to(ROOT)) for path in (ROOT / "docs").rglob("*.md"))]
+GENERATED = ("docs/reference/api.md", "docs/reference/commands.md")
+"""Their blocks come from docstrings and from the help, which have tests of their own."""
 PROGRAMS = ("python", "sh")
 CHECK_STATUS = '[ "$?" = 0 ] || exit 1\n'
 """Ends a script if the block before it failed. `set -e` ignores a failure in the middle of an && list."""
@@ -90,7 +92,7 @@ def blocks(page: str) -> list[Block]:
 
 
 def every_block() -> list[Block]:
-    return [block for page in PAGES for block in blocks(page)]
+    return [block for page in PAGES if page not in GENERATED for block in blocks(page)]
 
 
 def commands(page: str, section: str) -> str:

@@ -96,7 +96,7 @@ def run(program: str, directory: Path) -> list[str]:
         timeout=120,
     )
     assert done.returncode == 0, done.stderr
-    # `threading` itself prints errors: findings/gevent-threads-survive-fork.sh.
+    # `threading` itself prints errors: docs/evidence/gevent-threads-survive-fork.sh.
     assert "/laila/" not in done.stderr
     return done.stdout.splitlines()
 

@@ -1,4 +1,4 @@
-"""The example of docs/lab/testing.md: its test is green, and red for the right reason when the application is wrong."""
+"""The example of docs/test/clients.md: its test is green, and red for the right reason when the service is wrong."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ def test_an_application_that_reads_stale_copies_is_caught(tmp_path: Path) -> Non
 @pytest.mark.long
 @pytest.mark.thorough
 def test_sentinel_loses_acknowledged_writes_in_a_failover(tmp_path: Path) -> None:
-    """The example of docs/lab/faults.md. Sentinel waits 2 s here, and 30 s by default."""
+    """The example of docs/test/faults.md. Sentinel waits 2 s here, and 30 s by default."""
     need_engine(IMAGE)
     shutil.copytree(SENTINEL, tmp_path, dirs_exist_ok=True)
     done = pytest_in(tmp_path, REDIS_IMAGE=redis_image(), DOWN_AFTER_MS="2000")
@@ -101,7 +101,7 @@ def test_sentinel_loses_acknowledged_writes_in_a_failover(tmp_path: Path) -> Non
 def test_the_safe_setting_passes_and_the_other_is_caught(
     tmp_path: Path, name: str, variable: str, package: str, found: str
 ) -> None:
-    """The examples of docs/lab/systems.md."""
+    """The examples of docs/examples/README.md."""
     pytest.importorskip(package)
     if not (image := os.environ.get(variable)):
         pytest.skip(f"{variable} names no image; docs/examples/{name}/compose.yaml says how to make one")
@@ -124,7 +124,7 @@ def test_an_application_inside_pytest_loses_its_database(tmp_path: Path) -> None
 
 
 def test_the_document_of_schedules_shows_valid_schedules() -> None:
-    text = (ROOT / "docs/lab/faults.md").read_text(encoding="utf-8")
+    text = (ROOT / "docs/test/faults.md").read_text(encoding="utf-8")
     shown = re.findall(
         r"^\| `(.*?)` \|", text.partition("## Schedules")[2].partition("## Options")[0], re.MULTILINE
     )

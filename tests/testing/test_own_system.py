@@ -1,4 +1,4 @@
-"""The example of docs/lab/own-system.md: a server that is not laila, with its own step, on each kind of driver."""
+"""The example of docs/test/drivers.md: a server that is not laila, with its own step, on each kind of driver."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The tree and the tests keep the shape that docs/design.md describes."""
+"""The tree and the tests keep the shape that docs/internals/design.md describes."""
 
 from __future__ import annotations
 

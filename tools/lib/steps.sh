@@ -5,7 +5,7 @@
 # last lines of its log are shown as well.
 
 if [[ $(uname -s) != Linux ]]; then # the scripts use bash 4, flock and GNU tools; macOS has bash 3.2 and BSD tools
-  echo "not possible here: the scripts in tools/ need Linux; docs/library/platforms.md has the commands for macOS" >&2
+  echo "not possible here: the scripts in tools/ need Linux; docs/reference/platforms.md has the commands for macOS" >&2
   exit 3
 fi
 

@@ -1,4 +1,4 @@
-# Critical alerts should page someone; warnings can wait until morning. Metrics: docs/operate/node.md, Status port.
+# Critical alerts should page someone; warnings can wait until morning. Metrics: docs/operate/monitoring.md.
 # Every selector starts with the job, pod, claim or StatefulSet, which the chart replaces with those of its release.
 apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule

@@ -1,4 +1,4 @@
-# Every node serves a replica of the store `store` (docs/library/replication.md), on its existing volume.
+# Every node serves a replica of the store `store` (docs/operate/replicas.md), on its existing volume.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 

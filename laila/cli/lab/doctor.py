@@ -73,7 +73,9 @@ def doctor(options: argparse.Namespace) -> int:
 
 
 def _machine() -> Iterator[Diagnosis]:
-    missing = "the process driver and disk, mount and clock faults require Linux (docs/library/platforms.md)"
+    missing = (
+        "the process driver and disk, mount and clock faults require Linux (docs/reference/platforms.md)"
+    )
     yield Diagnosis("machine", "system", platform.system() == "Linux", platform.platform(), missing)
     root = os.geteuid() == 0
     if not IS_MACOS:  # on macOS, root enables nothing more

@@ -191,7 +191,7 @@ class Learning:
             raise LabError(
                 "the command passes without calling any service. It must run in one, with `docker compose run` or "
                 "`exec`, or reach them at the ports that the compose file publishes. If the tests start containers of "
-                "their own, as with testcontainers, give those to Lab.adopt (docs/lab/testing.md)"
+                "their own, as with testcontainers, give those to Lab.adopt (docs/test/drivers.md)"
             )
         return recording
 

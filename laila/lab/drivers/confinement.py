@@ -56,7 +56,7 @@ def explanation(destinations: Sequence[str]) -> str:
     return (
         f"the cause may be that the lab has kept the copy from reaching {named}: add a stand-in to the deployment, "
         "or in a topology file name the servers that the copy may use in `reachable`, and the services on an external "
-        "network in `unconfined` (docs/lab/drivers.md)"
+        "network in `unconfined` (docs/test/drivers.md)"
     )
 
 

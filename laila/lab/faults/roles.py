@@ -126,7 +126,7 @@ class Roles:
             if event and event.removeprefix(NEW) not in self._context.role_names:
                 raise BadConfig(
                     f"{spec}: unknown event {event!r}; write ROLE or new-ROLE, or when={HEALED}. "
-                    f"The roles are: {', '.join(self._context.role_names) or 'none yet'}; see docs/lab/faults.md"
+                    f"The roles are: {', '.join(self._context.role_names) or 'none yet'}; see docs/test/faults.md"
                 )
         spare = [name for name in names if not any(name in group for group in spec.groups)]
 
@@ -182,7 +182,7 @@ class Hook(NodeFault, kind=HOOK):
         if self.name not in (known := {*context.driver.topology.hooks, *context.hooks}):
             raise BadConfig(
                 f"{spec}: unknown hook {self.name!r}; write hook:NAME@NODE. "
-                f"The hooks are: {', '.join(sorted(known)) or 'none yet'}; see docs/lab/faults.md"
+                f"The hooks are: {', '.join(sorted(known)) or 'none yet'}; see docs/test/faults.md"
             )
 
     def _inject_into(self, name: str) -> None:

@@ -182,7 +182,7 @@ def _native_operations(path: Path, saved: saved_history.SavedHistory, model: His
 def _no_operations(path: Path) -> BadConfig:
     return BadConfig(
         f'{path} has no operations: give JSON lines with "what": "invoke", a Jepsen history in EDN or JSON, '
-        "or log lines such as `0 :invoke :read nil` (docs/lab/histories.md)"
+        "or log lines such as `0 :invoke :read nil` (docs/reference/workloads.md)"
     )
 
 

@@ -68,7 +68,7 @@ class Nodes(dict[str, "Node"]):
         elif isinstance(source, ComposeSpec):
             message += (
                 ". A service is not a node if its profile is inactive, if it has no network of its own, if it is a "
-                "one-shot service, or if [[nodes]] in a topology file leaves it out (docs/lab/drivers.md)"
+                "one-shot service, or if [[nodes]] in a topology file leaves it out (docs/test/drivers.md)"
             )
         raise UnknownNode(message)
 

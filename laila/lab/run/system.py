@@ -148,7 +148,7 @@ class System:
         """
         if topology.client is None:
             raise BadConfig(
-                f"the topology {topology.name!r} has no client: add a [client] table (docs/lab/clients.md), or, in a "
+                f"the topology {topology.name!r} has no client: add a [client] table (docs/test/clients.md), or, in a "
                 "test, pass a client in Python: lab.run('register', client=Client). For a workload of your own, add "
                 'workloads = ["FILE.py:CLASS"]'
             )

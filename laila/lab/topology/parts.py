@@ -131,7 +131,7 @@ class HostSpec:
 
 @dataclass(frozen=True, slots=True)
 class ClientSpec:
-    """A client program that takes operations as JSON lines (docs/lab/clients.md)."""
+    """A client program that takes operations as JSON lines (docs/test/clients.md)."""
 
     argv: tuple[str, ...]
     """The command. `{node}`, `{address}` (the node's host and port, as seen from the client), `{files}` (the directory

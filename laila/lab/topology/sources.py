@@ -69,7 +69,7 @@ class ComposeSpec(Source):
 
 @dataclass(frozen=True, slots=True)
 class KubernetesSpec(Source):
-    """What the kubernetes driver installs or attaches to, and which pods are the nodes (docs/lab/kubernetes.md)."""
+    """What the kubernetes driver installs or attaches to, and which pods are the nodes (docs/test/kubernetes.md)."""
 
     driver: ClassVar[str] = "kubernetes"
     made_of: ClassVar[str] = "pods"

@@ -1,4 +1,4 @@
-"""Workloads by name. docs/lab/workloads.md describes what each of them checks."""
+"""Workloads by name. docs/reference/workloads.md describes what each of them checks."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The built-in workloads. docs/lab/workloads.md describes what each of them checks."""
+"""The built-in workloads. docs/reference/workloads.md describes what each of them checks."""
 
 from __future__ import annotations
 

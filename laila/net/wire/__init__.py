@@ -1,1 +1,1 @@
-"""The protocol without I/O: bytes in, events out; no socket, clock, thread or asyncio. See docs/reference/wire.md."""
+"""The protocol without I/O: bytes in, events out; no socket, clock, thread or asyncio. See docs/internals/wire.md."""

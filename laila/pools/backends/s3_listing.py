@@ -1,7 +1,7 @@
 """Listings of a bucket, which are only a hint.
 
 Once a bucket has versioning, SeaweedFS 4.18 keeps listing the objects from before, also after they were replaced or
-deleted (findings/seaweedfs-lists-deleted-objects.sh). Nothing in the listing tells them from the others. So each
+deleted (docs/evidence/seaweedfs-lists-deleted-objects.sh). Nothing in the listing tells them from the others. So each
 listed object is confirmed with a HEAD request, until an answer shows that the rest can be believed. Without
 versioning, the first answer does.
 """

@@ -1,4 +1,4 @@
-"""Answers the requests of `replication.protocol`. docs/reference/replica-service.md describes the answers."""
+"""Answers the requests of `replication.protocol`. docs/internals/replica-service.md describes the answers."""
 
 from __future__ import annotations
 

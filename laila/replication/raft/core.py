@@ -2,7 +2,7 @@
 
 The Raft is our own, because no library fits. PySyncObj 0.3.17, the maintained one in December 2026, pickles its
 messages, commands and snapshots. It also acknowledges writes without ever syncing its journal
-(`findings/pysyncobj-journal-is-not-synced.sh`). The last releases of rraft-py and raftify were from 2023 and 2024.
+(`docs/evidence/pysyncobj-journal-is-not-synced.sh`). The last releases of rraft-py and raftify were from 2023 and 2024.
 """
 
 from __future__ import annotations

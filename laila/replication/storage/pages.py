@@ -1,9 +1,10 @@
 """SQLite with a checksum in every page, so that damage is an error instead of a wrong answer.
 
 SQLite has none of its own: one flipped bit in an index hides a row, and no query fails. Its checksum extension does not
-cover the pages in the write-ahead log (findings/sqlite-cksumvfs-skips-the-wal.sh). So this VFS keeps a CRC-32 in the
-last bytes of each page, which the file format reserves for that purpose, both in the database and in its log. SQLite
-itself always sees zeros there, so the checksums of its own frames hold. Other programs can read a cleanly closed table.
+cover the pages in the write-ahead log (docs/evidence/sqlite-cksumvfs-skips-the-wal.sh). So this VFS keeps a CRC-32 in
+the last bytes of each page, which the file format reserves for that purpose, both in the database and in its log.
+SQLite itself always sees zeros there, so the checksums of its own frames hold. Other programs can read a cleanly closed
+table.
 
 This needs APSW, because the standard library's `sqlite3` cannot have a VFS.
 """

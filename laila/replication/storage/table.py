@@ -414,7 +414,8 @@ class TableFile(Reader):
         """Commit durably, and return whether the files may have unused space. Give back up to `shrink` pages.
 
         SQLite's log is moved into the database as a whole, or while a snapshot `is_read` not at all. A log that was
-        moved in part, and then loses its end to damage, would mix two states (findings/sqlite-damaged-wal-mixes.sh).
+        moved in part, and then loses its end to damage, would mix two states
+        (docs/evidence/sqlite-damaged-wal-mixes.sh).
         """
         self.commit()
         self._execute("COMMIT")

@@ -52,7 +52,7 @@ _MACOS_DATA = "/System/Volumes/Data"
 """macOS shows the directories of this volume below `/`, as /Users and /private."""
 _ESCAPE = re.compile(r"\\([0-7]{3})")
 _NAMED_BY_SOURCE = re.compile(r"(\w+)#.*|(mountpoint-s3|blobfuse2?)")
-"""The sources by which a mount of the plain type `fuse` is recognized (findings/moosefs-mounts-as-plain-fuse.sh)."""
+"""The sources that identify a mount of the plain type `fuse` (docs/evidence/moosefs-mounts-as-plain-fuse.sh)."""
 _9P_LOOSE = 0x8
 """CACHE_LOOSE in fs/9p/v9fs.h. Newer kernels show the cache mode as a hexadecimal mask."""
 # As each file system's `show_options` spells them, which is not always as `mount` takes them.

@@ -1,9 +1,9 @@
 """Locks on SMB, where `flock` does not hold.
 
 The SMB client of Linux serves all opens of a file on one machine from one handle. Closing any of them releases every
-`flock` on that handle, even the lock of another process (findings/smb-flock-ends-with-another-close.sh). A POSIX record
-lock is released only by a close in its own process. So each process opens a lock file once, and its threads share that
-descriptor and take turns. On the server both kinds are the same byte-range lock, so they exclude each other.
+`flock` on that handle, even the lock of another process (docs/evidence/smb-flock-ends-with-another-close.sh). A POSIX
+record lock is released only by a close in its own process. So each process opens a lock file once, and its threads
+share that descriptor and take turns. On the server both kinds are the same byte-range lock, so they exclude each other.
 """
 
 from __future__ import annotations

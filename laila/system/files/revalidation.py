@@ -5,7 +5,7 @@ NFS (nfs(5), `acdirmax` and `lookupcache`), and for a second on SMB. Taking a lo
 
 Asking the server about the directory makes NFS forget its names, unless the client has directory delegations. Linux 7.2
 overlooks a change that it learns of together with a delegation, and keeps the old names indefinitely
-(findings/nfs-directory-delegation-hides-changes.sh). Listings are still right, and so is the lookup before a link.
+(docs/evidence/nfs-directory-delegation-hides-changes.sh). Listings are still right, and so is the lookup before a link.
 
 NFSv3 notices a change only by its timestamp, and so does NFSv4 with NFS-Ganesha. Servers before Linux 6.13 give all
 changes in one tick of their clock the same one, and a client then overlooks even its own. A client cannot tell such

@@ -22,9 +22,9 @@ A request that is sent again also fails if its first copy was executed and only 
 `revoked` tell a late holder which of the two happened.
 
 An SMB server may refuse to replace a file that a client has open. Linux then removes that file and renames again, which
-can fail too, and the file is lost (findings/smb-rename-over-open-file.sh). So on SMB a holder first *displaces* the old
-file into its staging directory. If it stops before the new one is in place, its successor puts the old one back. A
-reader that finds no file there must read again under the lock.
+can fail too, and the file is lost (docs/evidence/smb-rename-over-open-file.sh). So on SMB a holder first *displaces*
+the old file into its staging directory. If it stops before the new one is in place, its successor puts the old one
+back. A reader that finds no file there must read again under the lock.
 """
 
 from __future__ import annotations

@@ -66,5 +66,5 @@ def test_a_race_is_traced_to_its_lines(name: str, mistake: Mistake, read: str, w
 
 
 def test_the_docs_list_the_conventions() -> None:
-    page = (Path(__file__).parents[3] / "docs/finder/findings.md").read_text()
+    page = (Path(__file__).parents[3] / "docs/reference/findings.md").read_text()
     assert [doubt.name for doubt in CONVENTIONS if f"| `{doubt.name}` |" not in page] == []

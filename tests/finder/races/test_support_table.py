@@ -5,7 +5,7 @@ import re
 from pathlib import Path
 
 FINDER = Path(__file__).parents[1]
-PAGE = FINDER.parents[1] / "docs/finder/races.md"
+PAGE = FINDER.parents[1] / "docs/test/races.md"
 FILLERS = {"also", "and", "as", "built", "later", "may", "on", "or", "such", "those", "with"}
 # For a test and a file of the club that it runs: its entries, each with the code in either that exercises it.
 PYTHON = {

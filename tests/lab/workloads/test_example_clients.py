@@ -122,7 +122,7 @@ def test_a_redis_list_is_a_queue(redis: RedisServer, tmp_path: Path) -> None:
 
 
 def test_each_client_has_40_lines_at_most_and_is_linked() -> None:
-    page = (CLIENTS.parents[1] / "lab/workloads.md").read_text()
+    page = (CLIENTS.parents[1] / "reference/workloads.md").read_text()
     for name in ("transactions", "bank", "queue"):
         assert len((CLIENTS / f"{name}_client.py").read_text().splitlines()) <= 40
     assert "(../examples/README.md#clients)" in page

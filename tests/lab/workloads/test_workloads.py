@@ -776,7 +776,7 @@ def test_an_operation_that_nobody_knows_is_refused() -> None:
 
 
 def test_the_page_names_every_option_with_its_default() -> None:
-    page = (Path(__file__).parents[3] / "docs/lab/workloads.md").read_text()
+    page = (Path(__file__).parents[3] / "docs/reference/workloads.md").read_text()
     page = page.partition("options and their defaults")[2].partition("###")[0]
     rows = [line.split("|")[1:3] for line in page.splitlines() if line.startswith("| `")]
     reported = {name: text for names, text in rows for name in re.findall(r"`(\w+)`", names)}

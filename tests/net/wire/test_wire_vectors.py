@@ -1,4 +1,4 @@
-"""Golden vectors: the bytes of docs/reference/wire.md, which must not change without a new protocol version."""
+"""Golden vectors: the bytes of docs/internals/wire.md, which must not change without a new protocol version."""
 
 from __future__ import annotations
 
@@ -50,8 +50,8 @@ VECTORS = {
 
 
 def documented() -> dict[str, bytes]:
-    """Name and hex of each vector in docs/reference/wire.md."""
-    text = (Path(__file__).parents[3] / "docs/reference/wire.md").read_text()
+    """Name and hex of each vector in docs/internals/wire.md."""
+    text = (Path(__file__).parents[3] / "docs/internals/wire.md").read_text()
     found = re.findall(r"^### vector: (.+)\n\n```text\n([0-9a-f\n ]+)```", text, re.MULTILINE)
     return {name: bytes.fromhex("".join(value.split())) for name, value in found}
 

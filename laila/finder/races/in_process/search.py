@@ -138,7 +138,7 @@ class InProcessSearch:
         if mismatch := scope.mismatch(requested):
             return mismatch
         if not self._has_statements:
-            return "no request used a database through a library that the lab knows (docs/finder/races.md lists them)"
+            return "no request used a database through a library that the lab knows (docs/test/races.md lists them)"
         return ""
 
     def stop(self) -> None:

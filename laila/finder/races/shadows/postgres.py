@@ -75,7 +75,7 @@ class PostgresDialect(Dialect):
         )
 
     def drop(self, name: str) -> list[str]:
-        # WITH (FORCE) fails while autovacuum is there (findings/postgres-drop-force-refused-during-autovacuum.sh).
+        # WITH (FORCE) fails while autovacuum is there (docs/evidence/postgres-drop-force-refused-during-autovacuum.sh).
         return [
             f"""SELECT pg_terminate_backend(pid)::text FROM pg_stat_activity
             WHERE datname = '{name}' AND pg_has_role(usesysid, 'USAGE')""",

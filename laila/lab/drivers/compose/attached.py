@@ -31,7 +31,7 @@ from laila.system.runtime.concurrency import wait_until
 
 ADOPTED = "adopted"
 """The driver name of a run with adopted containers."""
-_LET_THE_LAB_START = "let the lab start them from a compose file instead (docs/lab/drivers.md)"
+_LET_THE_LAB_START = "let the lab start them from a compose file instead (docs/test/drivers.md)"
 NO_DISKS = f"containers that the lab did not start have none of its disks; {_LET_THE_LAB_START}"
 NO_CLOCKS = f"containers that the lab did not start lack its clock library; {_LET_THE_LAB_START}"
 

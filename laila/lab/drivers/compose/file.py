@@ -144,7 +144,7 @@ def read(
     if error and (manifest := next(filter(_is_manifest, () if cwd else files), "")):
         raise BadConfig(
             f"{manifest} is a Kubernetes manifest, not a compose file. Name it in the [kubernetes] table of a "
-            "topology (docs/lab/kubernetes.md); a command after -- needs a compose file"
+            "topology (docs/test/kubernetes.md); a command after -- needs a compose file"
         )
     if error:
         raise BadConfig(f"compose rejects {' with '.join(files)}: {error}")

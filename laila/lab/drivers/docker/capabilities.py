@@ -156,7 +156,7 @@ class ContainerPackets(Packets):
         if engine.job is None and engine.remote_reason:
             raise Unsupported(
                 f"the lab cannot measure the test's own links, because {engine.remote_reason}; run the tests in a "
-                "container of that engine with its socket mounted (docs/lab/drivers.md), or make the client a node"
+                "container of that engine with its socket mounted (docs/test/drivers.md), or make the client a node"
             )
 
     def test_ips(self, name: str) -> tuple[str, ...]:

@@ -161,7 +161,10 @@ class Cluster:
         except LailaError:
             raise  # laila's own errors, some of which are OSErrors too
         except self.errors.ApiException as error:
-            hint = {401: "; log in again", 403: "; ask for the permissions that docs/lab/kubernetes.md lists"}
+            hint = {
+                401: "; log in again",
+                403: "; ask for the permissions that docs/test/kubernetes.md lists",
+            }
             hint |= dict.fromkeys(_BUSY, "; its API server is busy, so try again later")
             raise LabError(
                 f"the cluster did not {action}: {error_summary(error)}{hint.get(error.status, '')}"
@@ -223,7 +226,7 @@ class Cluster:
             if self.status(error) not in (401, 403):
                 raise
             return str(error)
-        remedy = "ask for these permissions (docs/lab/kubernetes.md)"
+        remedy = "ask for these permissions (docs/test/kubernetes.md)"
         where = f"in the namespace {namespace}" if namespace else f"on {self.where}"
         return f"{where} you may not {' nor '.join(missing)}: {remedy}" if missing else ""
 
@@ -413,6 +416,6 @@ def spec_of(topology: Topology) -> KubernetesSpec:
     if not isinstance(topology.source, KubernetesSpec):
         raise BadConfig(
             f"the topology {topology.name!r} needs a [kubernetes] table with `chart`, `kustomize`, `manifests` or "
-            "`attach` (docs/lab/kubernetes.md)"
+            "`attach` (docs/test/kubernetes.md)"
         )
     return topology.source
