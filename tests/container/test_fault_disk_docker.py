@@ -24,6 +24,7 @@ from laila.lab.faults.probes import written
 from laila.lab.faults.schedule import FaultSpec
 from laila.lab.topology import Resources, Topology, VolumeSpec
 from laila.promises.builtin_topologies import replicated, shared_volume
+from tests.support.effort import left_out
 from tests.support.fault_conformance import FaultConformance
 from tests.support.fault_holder import is_ready
 from tests.support.tiny_labs import tiny
@@ -71,7 +72,9 @@ class TestDiskFaultsOfContainers(FaultConformance):
     driver_name = "docker"
     specs = ("power-loss", "read-only", "slow-fsync")
     turns = ("power-loss", "read-only@node1+slow-fsync@node2")
-    test_it_heals_when_its_controller_is_interrupted = None  # as with processes: it undoes its faults itself
+    test_it_heals_when_its_controller_is_interrupted = left_out(
+        "as with processes: it undoes its faults itself"
+    )
 
     @pytest.fixture(autouse=True)
     def _needs_engine(self, engine: Any) -> None:

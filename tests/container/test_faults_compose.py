@@ -13,6 +13,7 @@ import pytest
 from laila.lab.topology import Topology
 from laila.promises.builtin_topologies import replicated
 from tests.support.compose_projects import need_engine
+from tests.support.effort import left_out
 from tests.support.fault_conformance import FaultConformance
 
 pytestmark = [pytest.mark.container, pytest.mark.usefixtures("engine")]
@@ -24,7 +25,9 @@ class TestFaultsOfServices(FaultConformance):
     specs: ClassVar[tuple[str, ...]] = ("power-loss@node1",)
     turns: ClassVar[tuple[str, ...]] = ("partition@node1/node2",)
     heals_alone = True
-    test_it_heals_when_its_controller_is_interrupted = None  # as with processes: it undoes its faults itself
+    test_it_heals_when_its_controller_is_interrupted = left_out(
+        "as with processes: it undoes its faults itself"
+    )
 
     @pytest.fixture(scope="class", autouse=True)
     @classmethod

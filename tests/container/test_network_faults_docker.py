@@ -19,7 +19,7 @@ from laila.lab.faults import fault_journal, healing
 from laila.lab.run import persistent_labs
 from laila.lab.topology import Topology
 from tests.support import fault_holder
-from tests.support.effort import amount
+from tests.support.effort import amount, left_out
 from tests.support.fault_conformance import FaultConformance, made
 from tests.support.tiny_labs import tiny
 from tests.support.waiting import wait_until
@@ -31,9 +31,11 @@ pytestmark = [pytest.mark.container, pytest.mark.usefixtures("engine")]
 class TestNetworkFaultsOfContainers(FaultConformance):
     """Partitions are among the turns, latency is in TestBySideContainers, and the main job has a plain `one-way`."""
 
-    test_it_can_be_done_here = None  # each fault is injected below
+    test_it_can_be_done_here = left_out("each fault is injected below")
     driver_name = "docker"
-    test_it_heals_when_its_controller_is_interrupted = None  # as with processes: it undoes its faults itself
+    test_it_heals_when_its_controller_is_interrupted = left_out(
+        "as with processes: it undoes its faults itself"
+    )
     heals_alone = True
     specs: ClassVar[tuple[str, ...]] = (
         *amount((), ("isolate@node2",)),  # the main job in containers has it
@@ -149,7 +151,9 @@ class TestBySideContainers(FaultConformance):
     """As where this process is not root beside the engine."""
 
     driver_name = "docker"
-    test_it_heals_when_its_controller_is_interrupted = None  # as with processes: it undoes its faults itself
+    test_it_heals_when_its_controller_is_interrupted = left_out(
+        "as with processes: it undoes its faults itself"
+    )
     heals_alone = True
     specs: ClassVar[tuple[str, ...]] = ("latency:ms=60:jitter=20@node2",)
     turns: ClassVar[tuple[str, ...]] = ("partition@node1",)

@@ -33,6 +33,7 @@ from tests.locks.table_locks import OnTable, count_waiters
 from tests.peering.support import SECRET as NODES_SECRET
 from tests.pools.seaweedfs import shared_seaweed
 from tests.support.clock import SuspendableClock
+from tests.support.effort import left_out
 from tests.support.ports import free_port
 from tests.support.running_nodes import Nodes, Running
 from tests.support.running_nodes import laila as command
@@ -104,8 +105,8 @@ def server() -> Iterator[Any]:
 @pytest.mark.real
 class TestOnOneNode(ExpiringLeases, ServedLock):
     server_class = NodeServer
-    test_passwords_are_never_shown = None  # the address has no password
-    test_a_missing_client_is_named_with_its_extra = None
+    test_passwords_are_never_shown = left_out("the address has no password")
+    test_a_missing_client_is_named_with_its_extra = left_out("it needs no extra")
 
     @contextmanager
     def connect_apart(self, url: str, **options: Any) -> Iterator[LockService]:
@@ -134,7 +135,7 @@ class TestOnOneNode(ExpiringLeases, ServedLock):
 class OnSeveralNodes(OnTable):
     """Subclasses give the fixture `members`. Each service of a test knows other nodes, as behind a load balancer."""
 
-    test_only_living_processes_keep_their_locks = None  # TestOnOneNode waits for the leases of nodes
+    test_only_living_processes_keep_their_locks = left_out("TestOnOneNode waits for the leases of nodes")
 
     @pytest.fixture
     def address(self, members: list[Running]) -> str:

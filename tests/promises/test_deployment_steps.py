@@ -18,8 +18,14 @@ from laila.lab.run.trial_steps import client_kinds
 from laila.lab.topology import ComposeSpec, NodeSpec, Topology
 from laila.promises import steps
 from laila.promises.builtin_topologies import deployment
-from laila.promises.entrances import entrances_of
-from laila.promises.inventory import FileReview, Inventory, PoolInventory, ReplicaInventory, Surroundings
+from laila.promises.deployment.entrances import entrances_of
+from laila.promises.deployment.inventory import (
+    FileReview,
+    Inventory,
+    PoolInventory,
+    ReplicaInventory,
+    Surroundings,
+)
 from laila.promises.nodes import inventories, laila_system
 from laila.promises.services import is_node, node_services, node_workloads
 from laila.promises.system import offered_workloads

@@ -5,7 +5,7 @@ import pytest
 from laila.pools import Pool
 from laila.pools.entries import constant
 from tests.pools.pool_conformance import PoolConformance
-from tests.support.effort import amount
+from tests.support.effort import amount, left_out
 from tests.support.waiting import wait_until
 
 
@@ -14,8 +14,12 @@ class ReplicatedConformance(PoolConformance):
     many = 70
 
     # These move the client's clock, which is not used. tests/stores/replicated tests the members' expiry.
-    test_reclaiming_spares_a_write_that_overtakes_it = None
-    test_neither_expiry_nor_the_bound_removes_what_a_manifest_names = None
+    test_reclaiming_spares_a_write_that_overtakes_it = left_out(
+        "it moves the client's clock, which is not used"
+    )
+    test_neither_expiry_nor_the_bound_removes_what_a_manifest_names = left_out(
+        "it moves the client's clock, which is not used"
+    )
 
     def test_an_expired_entry_is_absent_before_it_is_reclaimed(self, pool: Pool) -> None:
         old, new = constant("old", ttl=1e-6).record, constant("new").record

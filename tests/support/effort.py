@@ -6,6 +6,8 @@ import os
 from collections.abc import Callable, Collection
 from typing import Any
 
+import pytest
+
 THOROUGH = bool(os.environ.get("LAILA_TEST_THOROUGH"))
 
 
@@ -30,3 +32,12 @@ def slow_clients(
         pause(client, seconds, refused)
 
     patch("laila.lab.run.client.ClientProcess.pause_before", longer)
+
+
+def left_out(reason):
+    """Turn off an inherited test, so that the report of skips shows it: `test_it_heals = left_out("no agents")`."""
+
+    @pytest.mark.skip(reason=reason)
+    def test(self): ...
+
+    return test

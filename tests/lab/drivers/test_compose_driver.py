@@ -25,6 +25,7 @@ from laila.promises.system import LailaSystem
 from laila.promises.topologies import load
 from tests.support.compose_projects import IMAGE, ROOT, need_engine, new_run, running, write
 from tests.support.driver_conformance import DriverConformance
+from tests.support.effort import left_out
 from tests.support.labs import collects, only, run_check
 from tests.support.waiting import wait_until
 
@@ -55,9 +56,15 @@ class TestComposeDriver(DriverConformance):
 
     driver_name: ClassVar[str] = "compose"
     # These use the docker driver's code. TestShop stops and kills a service, and test_redis_check.py needs its state.
-    test_a_killed_node_keeps_its_state_and_takes_programs_with_it = None
-    test_a_stopped_node_ends_by_itself_and_keeps_its_log = None
-    test_removal_takes_all_of_this_run_and_nothing_of_another = None
+    test_a_killed_node_keeps_its_state_and_takes_programs_with_it = left_out(
+        "it would test the docker driver's code again"
+    )
+    test_a_stopped_node_ends_by_itself_and_keeps_its_log = left_out(
+        "it would test the docker driver's code again"
+    )
+    test_removal_takes_all_of_this_run_and_nothing_of_another = left_out(
+        "it would test the docker driver's code again"
+    )
 
     @pytest.fixture(autouse=True)
     def _needs_engine(self, _engine: None) -> None:

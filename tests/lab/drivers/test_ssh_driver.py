@@ -54,7 +54,7 @@ from laila.promises.system import PACKAGE
 from laila.system.line_channel import MAX_LINE, Output, run_to_end
 from tests.support import fault_holder, forked
 from tests.support.driver_conformance import DriverConformance
-from tests.support.effort import amount
+from tests.support.effort import amount, left_out
 from tests.support.fault_conformance import FaultConformance, holding
 from tests.support.killed_controller import DIAL, breaking, collected, kill_when, run_of
 from tests.support.labs import collects, open_client, run_check, secret_file, states
@@ -131,7 +131,7 @@ def hosts(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Machines]:
 class TestSshDriver(DriverConformance):
     driver_name = "ssh"
     hosts: ClassVar[Machines]
-    test_nodes_reach_each_other_at_their_peer_addresses = None  # test_machines_peer shows more
+    test_nodes_reach_each_other_at_their_peer_addresses = left_out("test_machines_peer shows more")
 
     @pytest.fixture(scope="class")
     @classmethod
@@ -247,8 +247,12 @@ class TestSshFaults(FaultConformance):
         "flip:files=probe/*@node2",
     )
     turns = ("partition@node1/node2+latency:ms=80@node2/node3",)
-    test_it_heals_when_its_controller_is_interrupted = None  # as with processes: it undoes its faults itself
-    test_it_heals_when_its_controller_is_killed = None  # test_a_partition_ends_with_its_controller shows more
+    test_it_heals_when_its_controller_is_interrupted = left_out(
+        "as with processes: it undoes its faults itself"
+    )
+    test_it_heals_when_its_controller_is_killed = left_out(
+        "test_a_partition_ends_with_its_controller shows more"
+    )
     hosts: ClassVar[Machines]
 
     @pytest.fixture(scope="class")

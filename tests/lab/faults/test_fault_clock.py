@@ -23,7 +23,7 @@ from laila.lab.faults.base import Fault, FaultHadNoEffect
 from laila.lab.faults.schedule import FaultSpec
 from laila.lab.topology import Topology
 from tests.support import fault_holder
-from tests.support.effort import amount
+from tests.support.effort import amount, left_out
 from tests.support.fault_conformance import SEED, FaultConformance
 from tests.support.tiny_labs import tiny
 from tests.support.waiting import wait_until
@@ -35,8 +35,10 @@ SOURCE = Path(clock.__file__).with_name("clockshift.c")
 
 class ClockFaults(FaultConformance):
     specs: ClassVar[tuple[str, ...]] = ("clock:seconds=-7200@*",)
-    test_it_heals_when_its_controller_and_its_agents_are_killed = None  # they have no agents
-    test_it_heals_when_its_controller_is_interrupted = None  # they start no program that Ctrl-C could reach
+    test_it_heals_when_its_controller_and_its_agents_are_killed = left_out("they have no agents")
+    test_it_heals_when_its_controller_is_interrupted = left_out(
+        "they start no program that Ctrl-C could reach"
+    )
 
     @classmethod
     def shape(cls) -> Topology:
@@ -126,7 +128,7 @@ class TestClocksOfProcesses(ClockFaults):
 @pytest.mark.thorough
 class TestClocksOfContainers(ClockFaults):
     driver_name = "docker"
-    test_it_is_seen_while_it_lasts_and_only_then = None  # in the lab of TestLifeOfContainers
+    test_it_is_seen_while_it_lasts_and_only_then = left_out("in the lab of TestLifeOfContainers")
 
 
 def test_nodes_that_were_not_started_for_it_have_no_such_clock(lab_home: Path) -> None:

@@ -23,6 +23,7 @@ from laila.lab.faults.schedule import FaultSpec
 from laila.lab.topology import Topology
 from laila.testing import Lab
 from tests.support import fault_holder
+from tests.support.effort import left_out
 from tests.support.fault_conformance import SEED, FaultConformance, beginning, interrupt, short_timeout
 from tests.support.tiny_labs import tiny
 from tests.support.waiting import wait_until
@@ -41,8 +42,10 @@ class DamageFaults(FaultConformance):
         "truncate:files=probe/*.bin@*",
     )
     turns: ClassVar[tuple[str, ...]] = ("flip:files=probe/one.bin@node1+truncate:files=probe/two.bin@*",)
-    test_it_heals_when_its_controller_and_its_agents_are_killed = None  # they have no agents
-    test_it_heals_when_its_controller_is_interrupted = None  # they start no program that Ctrl-C could reach
+    test_it_heals_when_its_controller_and_its_agents_are_killed = left_out("they have no agents")
+    test_it_heals_when_its_controller_is_interrupted = left_out(
+        "they start no program that Ctrl-C could reach"
+    )
 
     @classmethod
     def shape(cls) -> Topology:
@@ -299,12 +302,13 @@ class TestDamageToProcesses(DamageFaults):
 class TestDamageToContainers(DamageFaults):
     driver_name = "docker"
     specs: ClassVar[tuple[str, ...]] = DamageFaults.specs[:1]
-    # These are decided by the fault alone, the same for every driver.
-    test_a_file_that_the_system_replaced_is_left_alone = None
-    test_what_never_changes_cannot_be_rolled_back = None
-    test_without_a_file_nothing_is_damaged = None
-    test_the_seed_chooses_the_file_and_the_bit = None
-    test_it_is_seen_while_it_lasts_and_only_then = None  # in the lab of TestLifeOfContainers
+    test_a_file_that_the_system_replaced_is_left_alone = left_out(
+        "the fault alone decides that, for every driver"
+    )
+    test_what_never_changes_cannot_be_rolled_back = left_out("the fault alone decides that, for every driver")
+    test_without_a_file_nothing_is_damaged = left_out("the fault alone decides that, for every driver")
+    test_the_seed_chooses_the_file_and_the_bit = left_out("the fault alone decides that, for every driver")
+    test_it_is_seen_while_it_lasts_and_only_then = left_out("in the lab of TestLifeOfContainers")
 
 
 @pytest.mark.thorough

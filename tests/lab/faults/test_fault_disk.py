@@ -20,6 +20,7 @@ from laila.lab.faults import fault_journal
 from laila.lab.faults.base import Fault, FaultContext, FaultHadNoEffect
 from laila.lab.faults.schedule import FaultSpec
 from laila.lab.topology import Topology, VolumeSpec
+from tests.support.effort import left_out
 from tests.support.fault_conformance import FaultConformance, short_timeout
 from tests.support.fault_holder import is_ready
 from tests.support.tiny_labs import tiny
@@ -37,7 +38,9 @@ class TestDiskFaultsOfProcesses(FaultConformance):
     driver_name = "process"
     specs = ("power-loss", "disk-full", "read-only", "volume-gone", "slow-fsync")
     turns = ("power-loss", "disk-full@node1+slow-fsync@node2", "read-only@node1+volume-gone@node2")
-    test_it_heals_when_its_controller_is_killed = None  # the test that also kills the agents does the same
+    test_it_heals_when_its_controller_is_killed = left_out(
+        "the test that also kills the agents does the same"
+    )
 
     @classmethod
     def shape(cls) -> Topology:

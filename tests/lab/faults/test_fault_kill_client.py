@@ -21,6 +21,7 @@ from laila.lab.faults.base import Fault, FaultContext, FaultHadNoEffect, Unrecov
 from laila.lab.faults.kill_client import KillHolder
 from laila.lab.faults.schedule import FaultSpec
 from laila.lab.topology import Topology
+from tests.support.effort import left_out
 from tests.support.fault_conformance import SEED, FaultConformance, holding, interrupt
 from tests.support.labs import open_client
 from tests.support.tiny_labs import CLIENT, tiny_with_clients
@@ -75,11 +76,11 @@ class KillsOfHolders(FaultConformance):
     def pytest_generate_tests(self, metafunc: pytest.Metafunc) -> None:
         """The promises of the suite do not fit: there is nothing to be healed, and who holds is known here alone."""
 
-    test_it_can_be_done_here = None
-    test_it_is_seen_while_it_lasts_and_only_then = None
-    test_it_heals_when_its_controller_is_interrupted = None
-    test_it_heals_when_its_controller_is_killed = None
-    test_it_heals_when_its_controller_and_its_agents_are_killed = None
+    test_it_can_be_done_here = left_out("there is nothing to heal")
+    test_it_is_seen_while_it_lasts_and_only_then = left_out("there is nothing to heal")
+    test_it_heals_when_its_controller_is_interrupted = left_out("there is nothing to heal")
+    test_it_heals_when_its_controller_is_killed = left_out("there is nothing to heal")
+    test_it_heals_when_its_controller_and_its_agents_are_killed = left_out("there is nothing to heal")
 
     @pytest.fixture
     def contenders(self, driver: Driver) -> Iterator[Contenders]:
@@ -269,7 +270,9 @@ class TestKillsOfHoldersInProcesses(KillsOfHolders):
 @pytest.mark.thorough
 class TestKillsOfHoldersInContainers(KillsOfHolders):
     driver_name = "docker"
-    test_it_heals_when_its_controller_is_interrupted = None  # as with processes: it undoes its faults itself
+    test_it_heals_when_its_controller_is_interrupted = left_out(
+        "as with processes: it undoes its faults itself"
+    )
 
 
 def once_then(first: object, error: type[BaseException]) -> object:

@@ -17,6 +17,7 @@ from laila.lab.faults.limit_faults import open_files
 from laila.lab.faults.schedule import FaultSpec
 from laila.lab.topology import Topology
 from tests.support import fault_holder
+from tests.support.effort import left_out
 from tests.support.fault_conformance import SEED, FaultConformance
 from tests.support.tiny_labs import tiny
 
@@ -26,8 +27,10 @@ pytestmark = pytest.mark.real
 class LimitFaults(FaultConformance):
     specs: ClassVar[tuple[str, ...]] = ("oom@node1", "nofile@node2")
     turns: ClassVar[tuple[str, ...]] = ("oom@node1+nofile@node2",)
-    test_it_heals_when_its_controller_and_its_agents_are_killed = None  # they have no agents
-    test_it_heals_when_its_controller_is_interrupted = None  # they start no program that Ctrl-C could reach
+    test_it_heals_when_its_controller_and_its_agents_are_killed = left_out("they have no agents")
+    test_it_heals_when_its_controller_is_interrupted = left_out(
+        "they start no program that Ctrl-C could reach"
+    )
 
     @classmethod
     def shape(cls) -> Topology:
@@ -53,8 +56,10 @@ class LimitFaults(FaultConformance):
 
 class ProcessLimits(FaultConformance):
     specs: ClassVar[tuple[str, ...]] = ("pids@*",)
-    test_it_heals_when_its_controller_and_its_agents_are_killed = None
-    test_it_heals_when_its_controller_is_interrupted = None  # they start no program that Ctrl-C could reach
+    test_it_heals_when_its_controller_and_its_agents_are_killed = left_out("they have no agents")
+    test_it_heals_when_its_controller_is_interrupted = left_out(
+        "they start no program that Ctrl-C could reach"
+    )
 
     @classmethod
     def shape(cls) -> Topology:

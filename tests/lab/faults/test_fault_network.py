@@ -22,6 +22,7 @@ from laila.lab.faults import fault_journal, link_selection
 from laila.lab.faults.base import FaultContext
 from laila.lab.faults.schedule import FaultSpec
 from laila.lab.topology import Topology
+from tests.support.effort import left_out
 from tests.support.fault_conformance import FaultConformance, made
 from tests.support.tiny_labs import tiny
 
@@ -44,7 +45,7 @@ class TestNetworkFaultsOfProcesses(FaultConformance):
         "refuse@node3",
     )
     turns: ClassVar[tuple[str, ...]] = ("partition@node1/node2+latency:ms=60@node1/node3+refuse@node2/node3",)
-    test_it_heals_when_its_controller_and_its_agents_are_killed = None  # they have no agents
+    test_it_heals_when_its_controller_and_its_agents_are_killed = left_out("they have no agents")
 
     def test_loss_cannot_be_done_and_it_says_what_to_do(self, driver: Driver) -> None:
         why = faults.KINDS["loss"].unsupported_reason(driver)
@@ -63,9 +64,11 @@ class TestShapesOfPartitions(FaultConformance):
     heals_alone = True
     specs: ClassVar[tuple[str, ...]] = ()
     turns: ClassVar[tuple[str, ...]] = ("isolate@node1+one-way@node2/node3+reset:again=1@node2/node4",)
-    test_it_can_be_done_here = None
-    test_it_is_seen_while_it_lasts_and_only_then = None
-    test_it_heals_when_its_controller_and_its_agents_are_killed = None
+    test_it_can_be_done_here = left_out("TestNetworkFaultsOfProcesses covers that")
+    test_it_is_seen_while_it_lasts_and_only_then = left_out("TestNetworkFaultsOfProcesses covers that")
+    test_it_heals_when_its_controller_and_its_agents_are_killed = left_out(
+        "TestNetworkFaultsOfProcesses covers that"
+    )
 
     @classmethod
     def shape(cls) -> Topology:

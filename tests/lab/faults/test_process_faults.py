@@ -22,6 +22,7 @@ from laila.lab.faults.probes import PeerProbe, process_tree
 from laila.lab.faults.schedule import FaultSpec
 from laila.lab.topology import Topology
 from tests.support import fault_holder
+from tests.support.effort import left_out
 from tests.support.fault_conformance import SEED, FaultConformance, beginning
 from tests.support.pauses import pause
 from tests.support.tiny_labs import tiny
@@ -33,7 +34,7 @@ pytestmark = pytest.mark.real
 class LifeFaults(FaultConformance):
     specs: ClassVar[tuple[str, ...]] = ("kill@*", "pause@node2", "restart")
     turns: ClassVar[tuple[str, ...]] = ("kill@node1+pause@node2",)
-    test_it_heals_when_its_controller_and_its_agents_are_killed = None  # they have no agents
+    test_it_heals_when_its_controller_and_its_agents_are_killed = left_out("they have no agents")
 
     @classmethod
     def shape(cls) -> Topology:
@@ -184,8 +185,10 @@ class TestLifeOfContainers(LifeFaults):
         "clock:seconds=-7200@*",
         "flip:files=*.bin:count=2@node1",
     )
-    test_clients_run_at_full_speed_until_their_node_is_dead = None  # the same for every driver
-    test_it_heals_when_its_controller_is_interrupted = None  # as with processes: it undoes its faults itself
+    test_clients_run_at_full_speed_until_their_node_is_dead = left_out("the same for every driver")
+    test_it_heals_when_its_controller_is_interrupted = left_out(
+        "as with processes: it undoes its faults itself"
+    )
 
     @classmethod
     def shape(cls) -> Topology:
