@@ -160,7 +160,8 @@ def _by_kind(
     """Create a judgement for each kind. Reports add up their operations, so all but the first count only their own."""
     kinds = grouped((why.kind, why) for why in sorted(anomalies, key=lambda why: why.offender.end))
     counts = [len(explanations[0].operations) for explanations in kinds.values()]
-    counts[:1] = [max(operations - sum(counts[1:]), own) for own in counts[:1]]
+    if counts:
+        counts[0] = max(counts[0], operations - sum(counts[1:]))
     return [
         conclude(check, kind.partition(" (")[0], count, explanations, affected=lost if kind == LOST else ())
         for (kind, explanations), count in zip(kinds.items(), counts, strict=True)
@@ -309,7 +310,8 @@ class _List:
                     yield self._violation(G1B, reader, seen, detail, writer)
                     continue
                 graph.add(writer, reader, WR, self.key, element)
-            for writer, element in order[len(seen) : len(seen) + 1] or unread[:UNREAD]:
+            missed = [order[len(seen)]] if len(seen) < len(order) else unread[:UNREAD]
+            for writer, element in missed:
                 graph.add(reader, writer, RW, self.key, element)
             if reader in self.appends and (other := updaters.setdefault(len(seen), reader)) != reader:
                 detail = f"as did {describe(self.ops[other])}; then both appended to it, and both committed"

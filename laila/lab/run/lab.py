@@ -14,6 +14,7 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, ExitStack, closing, contextmanager
 from dataclasses import replace
+from enum import Enum, auto
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -49,6 +50,19 @@ from laila.system.closable import Closable
 
 ALREADY_RUNNING = "was already running"
 """The text of the first event of each node in a history that begins after the node's start."""
+
+
+class _Stage(Enum):
+    NEW = auto()
+    PREPARED = auto()
+    """Parts of the lab may exist, but its nodes have not all started."""
+    STARTED = auto()
+    KEPT = auto()
+    """Closed, with its nodes left running as a persistent lab."""
+    REMOVED = auto()
+
+
+_CLOSED = (_Stage.KEPT, _Stage.REMOVED)
 
 
 class LabController(Closable):
@@ -93,9 +107,7 @@ class LabController(Closable):
             topology, driver if isinstance(driver, str) else driver.name
         )
         self._choice = drivers.choose(driver, topology) if isinstance(driver, str) else driver
-        self._prepared = False
-        self._started = False
-        self._closed = False
+        self._stage = _Stage.NEW
         self._run_count = 0
         self._environment: dict[str, Any] = {}
         self._left_behind: Sequence[str] = ()
@@ -121,6 +133,10 @@ class LabController(Closable):
     @property
     def topology(self) -> Topology:
         return self.driver.topology
+
+    @property
+    def _started(self) -> bool:
+        return self._stage is _Stage.STARTED
 
     @property
     def run_id(self) -> str:
@@ -151,18 +167,19 @@ class LabController(Closable):
         ) as context:
             runner = StepRunner(context, fail_fast=True)
             runner.run(self._start_steps(Plan(trial=False), None))
-        self._started = (
-            False  # the first step has set it, but a lab whose later steps failed must not be kept
-        )
+        if (
+            self._stage is _Stage.STARTED
+        ):  # by the first step, but a lab whose later steps failed must not be kept
+            self._stage = _Stage.PREPARED
         runner.raise_on_failure()
-        self._started = True
+        self._stage = _Stage.STARTED
 
     def start_or_save_logs(self) -> None:
         """Start the nodes. If that fails, save the output of all services; the error says where it is."""
         try:
             self.start()
         except LabError as error:
-            if not self._prepared or self._closed:
+            if self._stage is not _Stage.PREPARED:
                 raise
             directory = self.make_directory("start")
             run_folder.save_logs(directory, self.driver)
@@ -174,13 +191,13 @@ class LabController(Closable):
 
     def adopt(self) -> None:
         """Take over nodes that are already running, instead of starting them."""
-        self._prepared = True
+        self._stage = _Stage.PREPARED
         self.driver.prepare()
         self._assertions.start()
         with self._scratch_context() as context:
             context.session.attach(context.names, healthy=False)
             context.session.survey()
-        self._started = True
+        self._stage = _Stage.STARTED
 
     def run(
         self,
@@ -248,17 +265,18 @@ class LabController(Closable):
 
         Raises LabError, listing what could not be removed.
         """
-        if self._closed:
+        if self._stage in _CLOSED:
             return
         if self.options.keep and self._started:
             self.keep()
             return
-        self._closed = True
+        has_parts = self._stage is not _Stage.NEW
+        self._stage = _Stage.REMOVED
         with uninterruptible(), self._watchdog, closing(self.driver):
             self._assertions.close()
             self.manual.close()
             self.interception.close()
-            if self._prepared:
+            if has_parts:
                 self._left_behind = healing.end(self.driver)
             else:
                 self.driver.run.forget()
@@ -272,7 +290,7 @@ class LabController(Closable):
         self.interception.close()
         persistent_labs.save_passwords(self.driver)
         self.driver.run = run_registry.make_persistent(self.driver.run)
-        self._closed = True
+        self._stage = _Stage.KEPT
         self._watchdog.close()
         with closing(self.driver):
             self.driver.hand_over()
@@ -328,9 +346,7 @@ class LabController(Closable):
         with ThreadPoolExecutor(1, "laila-close") as thread:
             thread.submit(self.close).result()
         self._register(topology, self.driver.run.mode)
-        self._prepared = False
-        self._started = False
-        self._closed = False
+        self._stage = _Stage.NEW
         self.start(progress)
         self.reset(self.options.name, self.options.command)
 
@@ -384,9 +400,9 @@ class LabController(Closable):
         return directory
 
     def _require_usable(self) -> None:
-        if self._closed:
+        if self._stage in _CLOSED:
             raise LabError("the lab is closed")
-        if self._prepared and not self._started:
+        if self._stage is _Stage.PREPARED:
             raise LabError("the lab's nodes did not start; close it and create another")
 
     # -- the lab's own steps
@@ -404,7 +420,7 @@ class LabController(Closable):
             for earlier in persistent_labs.collect_abandoned(self.driver.run.driver):
                 outcome = f"could not remove {', '.join(earlier.left)} of" if earlier.left else "removed"
                 context.progress.print(f"{outcome} the run {earlier.run_id}, which was killed")
-            self._prepared = True
+            self._stage = _Stage.PREPARED
             self.driver.prepare()
             if directory is not None and self.topology.image_recipes:
                 self._save_environment(directory)  # with the ids of the images that were just built
@@ -416,7 +432,7 @@ class LabController(Closable):
         def start(step: Step, context: StepContext) -> str:
             detail = step.run(context)
             self._retire_one_shots()
-            self._started = True
+            self._stage = _Stage.STARTED
             return detail
 
         first, *others = system_of(self.topology).start_steps(self.topology)
@@ -463,7 +479,7 @@ class LabController(Closable):
                 self._detach_step(directory).run(context)
             finally:
                 self.close()
-            if self.options.keep and self._started:
+            if self._stage is _Stage.KEPT:
                 return f"kept as requested; remove it with: laila lab down {self.run_id}"
             if written := deployment.written(self.driver):
                 return f"removed, except for what it wrote to {'; '.join(written)}"
