@@ -23,8 +23,8 @@ from laila.net.limits import Limits
 from laila.node import default_pool, settings
 from laila.node.pools import POOL_KINDS, PoolConfig
 from laila.node.pools import pools as read_pools
-from laila.node.replicas import ReplicaConfig, check_pools
-from laila.node.replicas import replicas as read_replicas
+from laila.node.replica_settings import ReplicaConfig, check_pools
+from laila.node.replica_settings import replicas as read_replicas
 from laila.node.settings import InvalidSetting, PeerSource, nearest
 from laila.peering.access_rules import PEER_LIST, RELAY, SERVICE_PREFIX, AccessRules
 from laila.pools.pool_registry import ALPHA

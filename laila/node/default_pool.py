@@ -15,7 +15,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from laila.node.pools import PoolConfig
-from laila.node.replicas import ReplicaConfig
+from laila.node.replica_settings import ReplicaConfig
 from laila.pools.pool_registry import ALPHA
 from laila.pools.schemes import SERVER_KINDS
 from laila.replication.addresses import DEFAULT_POOL

@@ -11,7 +11,7 @@ import pytest
 from laila import Policy, ReplicatedStore
 from laila.errors import AccessDenied, BadConfig, UnknownService
 from laila.node.config import NodeConfig, load
-from laila.node.replicas import ReplicaConfig
+from laila.node.replica_settings import ReplicaConfig
 from tests.node.replicated_nodes import content, open_store, replica_of, text
 from tests.support.running_nodes import Nodes, laila
 
