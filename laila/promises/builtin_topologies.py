@@ -26,7 +26,7 @@ from laila.lab.topology import (
     VolumeSpec,
     node_name,
 )
-from laila.promises import compose_review
+from laila.promises.deployment import compose_review
 from laila.promises.file_server.session import SERVER_KINDS
 from laila.promises.file_server.system import file_server
 from laila.promises.images import NODE

@@ -31,7 +31,9 @@ from laila.lab.run.steps import SkipStep, StepContext
 from laila.lab.topology import ComposeSpec, Topology, VolumeSpec
 from laila.lab.workloads.base import ClientId, Workload
 from laila.promises.commands import client_argv, command, common_options, run_directory
-from laila.promises.entrances import entrances_of
+from laila.promises.deployment.entrances import entrances_of
+from laila.promises.deployment.places import Places
+from laila.promises.deployment.witness import Witness
 from laila.promises.inventory import Inventory, Surroundings
 from laila.promises.link_monitor import LinkMonitor
 from laila.promises.nodes import (
@@ -42,11 +44,9 @@ from laila.promises.nodes import (
     peer_names,
     surroundings,
 )
-from laila.promises.places import Places
 from laila.promises.services import given_addresses, runs_node
 from laila.promises.summary import summarize
 from laila.promises.thresholds import LailaThresholds
-from laila.promises.witness import Witness
 from laila.system.display import terminal
 from laila.system.files.shipped import PACKAGE, fingerprint_of
 from laila.system.grouping import grouped

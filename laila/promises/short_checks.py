@@ -17,7 +17,9 @@ from laila.lab.report.result import Promise
 from laila.lab.run.steps import Step
 from laila.lab.run.system import Defaults
 from laila.lab.topology import KubernetesSpec, Topology, VolumeSpec
-from laila.promises import credentials, steps
+from laila.promises import steps
+from laila.promises.deployment import credentials
+from laila.promises.deployment.stand_ins import has_real_volume, volume_storage
 from laila.promises.inventory import Inventory, Surroundings, with_aligned_volumes
 from laila.promises.nodes import (
     SECRET_FILE,
@@ -30,7 +32,6 @@ from laila.promises.nodes import (
     shared_pools,
     writable_shared_pools,
 )
-from laila.promises.stand_ins import has_real_volume, volume_storage
 from laila.promises.system import DETECTION_MARGIN, STRANGER, LailaSystem
 from laila.promises.thresholds import SHORT, LailaThresholds
 from laila.promises.verdicts import undecided_promises

@@ -30,6 +30,7 @@ from laila.lab.topology import (
 )
 from laila.lab.topology.image_recipe import ImageRecipe
 from laila.promises import SYSTEM_NAME, chart, steps
+from laila.promises.deployment.stand_ins import volume_storage
 from laila.promises.images import NODE, VOLUMES
 from laila.promises.inventory import Inventory, Surroundings
 from laila.promises.nodes import (
@@ -52,7 +53,6 @@ from laila.promises.nodes import (
     store_of,
 )
 from laila.promises.session import LailaSession
-from laila.promises.stand_ins import volume_storage
 from laila.promises.steps.large_values import MIN_STATE_MIB
 from laila.promises.thresholds import NETWORKED, SHARED, LailaThresholds
 from laila.promises.verdicts import ON_VOLUME, promises_of

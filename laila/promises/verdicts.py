@@ -12,6 +12,13 @@ from dataclasses import dataclass
 
 from laila.lab.report.result import Promise
 from laila.lab.topology import Topology
+from laila.promises.deployment.stand_ins import (
+    LOCKING,
+    PEERING,
+    REPLICAS,
+    gaps_of,
+    volume_storage,
+)
 from laila.promises.nodes import (
     MIN_REPLICAS,
     NODE_LOCKS,
@@ -21,13 +28,6 @@ from laila.promises.nodes import (
     replicas_of,
     shared_pools,
     store_of,
-)
-from laila.promises.stand_ins import (
-    LOCKING,
-    PEERING,
-    REPLICAS,
-    gaps_of,
-    volume_storage,
 )
 
 ON_VOLUME = ("locks", "shared", "agents")

@@ -12,7 +12,7 @@ from laila.errors import BadConfig
 from laila.lab.drivers.compose import file as compose_file
 from laila.lab.drivers.compose.file import Table
 from laila.lab.topology import ComposeSpec
-from laila.promises import compose_review
+from laila.promises.deployment import compose_review
 from laila.promises.inventory import FileReview
 from laila.trust.authorities import credential
 from laila.trust.grants import NamedCredential

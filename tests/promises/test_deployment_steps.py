@@ -19,7 +19,7 @@ from laila.lab.topology import ComposeSpec, NodeSpec, Topology
 from laila.promises import steps
 from laila.promises.builtin_topologies import deployment
 from laila.promises.deployment.entrances import entrances_of
-from laila.promises.deployment.inventory import (
+from laila.promises.inventory import (
     FileReview,
     Inventory,
     PoolInventory,

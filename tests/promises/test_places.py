@@ -10,9 +10,9 @@ from laila.lab.drivers.capabilities import SDK_VARIABLE
 from laila.lab.drivers.deployment import Application, Copy, Entrance
 from laila.lab.topology import ComposeSpec, NodeSpec, Topology
 from laila.promises.builtin_topologies import deployment
+from laila.promises.deployment.places import Places
 from laila.promises.inventory import Inventory, PoolInventory, ReplicaInventory, Surroundings
 from laila.promises.nodes import laila_system
-from laila.promises.places import Places
 from laila.trust.secret import CREDENTIAL_PREFIXES
 
 POOLS = {

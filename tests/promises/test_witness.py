@@ -10,9 +10,9 @@ from laila.lab.drivers.client_connection import OperationResult
 from laila.lab.run.steps import CheckFailed
 from laila.promises.clients.base import describe
 from laila.promises.clients.node import ApplicationClient
-from laila.promises.places import LOCKS, STORE, Place, User
-from laila.promises.stand_ins import LOCKING
-from laila.promises.witness import Witness
+from laila.promises.deployment.places import LOCKS, STORE, Place, User
+from laila.promises.deployment.stand_ins import LOCKING
+from laila.promises.deployment.witness import Witness
 
 
 @pytest.fixture

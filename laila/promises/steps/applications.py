@@ -17,9 +17,9 @@ from laila.lab.drivers.deployment import Deployment, Entrance
 from laila.lab.run.client import ProgramClient
 from laila.pools.pool_registry import ALPHA
 from laila.promises.clients.places import PLACE_OPERATIONS
+from laila.promises.deployment.stand_ins import LOCKING
 from laila.promises.nodes import inventories, pools_of, surroundings, writable_shared_pools
 from laila.promises.session import LailaSession
-from laila.promises.stand_ins import LOCKING
 
 _REFUSALS = ("AuthenticationFailed", "AccessDenied", "UnknownPool")
 

@@ -16,10 +16,10 @@ from laila.lab.drivers.deployment import REAL_STORAGE_OPTION
 from laila.lab.topology import ComposeSpec
 from laila.pools.backend import PoolIdentity
 from laila.promises.commands import run_directory
+from laila.promises.deployment.stand_ins import storage_at
 from laila.promises.inventory import PoolInventory, ReplicaInventory
 from laila.promises.nodes import MIN_REPLICAS, inventories, shared_pools, store_of, writable_shared_pools
 from laila.promises.session import LailaSession
-from laila.promises.stand_ins import storage_at
 from laila.promises.steps import replicas
 from laila.system.grouping import grouped
 from laila.system.runtime.concurrency import wait_until

@@ -18,16 +18,16 @@ from laila.lab.drivers.life import HostLife, Life
 from laila.lab.run.plan import Plan
 from laila.lab.run.steps import CheckFailed
 from laila.lab.run.trial_steps import make_fault_context
-from laila.promises.nodes import cluster_pool, has_services, has_usable_store, peer_names
-from laila.promises.places import Place
-from laila.promises.session import LailaSession
-from laila.promises.stand_ins import (
+from laila.promises.deployment.places import Place
+from laila.promises.deployment.stand_ins import (
     REPLICAS,
     has_real_volume,
     hooks_on,
     replica_storage,
     volume_storage,
 )
+from laila.promises.nodes import cluster_pool, has_services, has_usable_store, peer_names
+from laila.promises.session import LailaSession
 from laila.promises.steps import deployment, services
 
 _EXCEPTION = re.compile(r"\blaila\.errors\.(\w+):|\b(\w*(?:Error|Exception)):")

@@ -23,6 +23,7 @@ from laila.lab.drivers.capabilities import SDK_VARIABLE
 from laila.lab.drivers.deployment import Application, Deployment, Entrance, uses_real_storage
 from laila.promises.clients.places import OWN_NODE
 from laila.promises.commands import run_directory
+from laila.promises.deployment.stand_ins import LOCKING, REPLICAS, has_real_volume
 from laila.promises.nodes import (
     cluster_pool,
     denied,
@@ -34,7 +35,6 @@ from laila.promises.nodes import (
     writable_shared_pools,
 )
 from laila.promises.services import credential_file, given_addresses
-from laila.promises.stand_ins import LOCKING, REPLICAS, has_real_volume
 from laila.replication.addresses import DEFAULT_POOL, SCHEME, NodesAddress
 from laila.system.grouping import grouped
 from laila.trust.secret import CREDENTIAL_PREFIXES

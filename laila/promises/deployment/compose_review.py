@@ -16,7 +16,7 @@ from laila.errors import BadConfig, WeakSecret
 from laila.lab.drivers.compose import file as compose_file
 from laila.lab.drivers.compose.file import Table
 from laila.lab.topology import ComposeSpec
-from laila.promises.credentials import command_for, flaw_of, holder_by_name, refusal_of
+from laila.promises.deployment.credentials import command_for, flaw_of, holder_by_name, refusal_of
 from laila.promises.inventory import FileReview
 from laila.replication.addresses import SCHEME
 from laila.system.files.text_files import decode

@@ -12,8 +12,8 @@ from laila.lab.drivers.client_connection import OperationResult
 from laila.lab.drivers.deployment import Entrance
 from laila.lab.run.client import ProgramClient
 from laila.lab.run.steps import CheckFailed
-from laila.promises.places import LOCKS, STORE, Place, User
-from laila.promises.stand_ins import LOCKING
+from laila.promises.deployment.places import LOCKS, STORE, Place, User
+from laila.promises.deployment.stand_ins import LOCKING
 from laila.system.runtime.concurrency import in_parallel
 
 _BUSY = "RequestRefused"
