@@ -450,7 +450,12 @@ class Peering(Limited):
         Both ends of every link must be observed for longer than `grace`, unless a node stays down.
         """
         watched = ops[-1].start - ops[0].start if ops else 0.0
-        return watched < 4 * self.grace and self.judge(ops)[0].verdict is Verdict.UNKNOWN
+        latest = {op.node: op for op in ops}.values()
+        do_all_answer = len(latest) > 1 and all(
+            op.ok and ops[-1].start - op.start < self.grace for op in latest
+        )
+        is_worth_waiting = watched < 4 * self.grace or do_all_answer
+        return is_worth_waiting and self.judge(ops)[0].verdict is Verdict.UNKNOWN
 
     def judge(self, ops: Sequence[Op]) -> list[Judgement]:
         return peering.judge(ops, self.grace)

@@ -250,6 +250,7 @@ def test_peering_is_watched_until_it_can_be_judged() -> None:
     assert peering.needs_more(polls[:10])
     assert not peering.needs_more(polls[:14])
     assert not peering.needs_more(polls[::2]), "the other node stays down"
+    assert peering.needs_more([*polls[:2], *polls[-2:]]), "both answer again after a long stall"
 
 
 def test_a_system_that_answers_stale_is_illegal_with_the_operations_that_show_it(tmp_path: Path) -> None:
