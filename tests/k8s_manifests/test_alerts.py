@@ -243,9 +243,10 @@ def test_one_cut_link_is_a_warning(cluster: Monitored) -> None:
             third.kill()
             start([third])
 
+    # Each end of the cut reports the other as unreachable, and the third member has its leader's view.
     links = {"peer_links": 4, "up": 7}  # three are the application's
     state = settled(
-        cluster.nodes, keep_the_leader_at_the_cut, ready=2, replica_quorum=2, unreachable=2, **links
+        cluster.nodes, keep_the_leader_at_the_cut, ready=2, replica_quorum=2, unreachable=3, **links
     )
     cluster.expect("LinksMissing NodeNotReady ReplicaUnreachable", state)
 

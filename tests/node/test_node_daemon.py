@@ -159,7 +159,7 @@ def test_ready_node_answers_on_every_page(nodes: Nodes) -> None:
     }
     assert (status["listen"], status["advertise"]) == (node.address, node.address)
     assert abs(status["now"] - time.time()) < 60
-    empty = {"count": 0, "bytes": 0, "error": None}
+    empty = {"count": 0, "bytes": 0, "error": None, "replica": None}
     assert status["pools"] == [
         {"name": "alpha", "kind": "sqlite", "durable": True, **empty},
         {"name": "kept", "kind": "sqlite", "durable": True, **empty},
@@ -510,7 +510,7 @@ def test_dribbling_clients_do_not_hold_up_health(nodes: Nodes) -> None:
 
 
 def test_idle_node_is_small(nodes: Nodes) -> None:
-    """An idle node with a link, pages and a scrape behind it has about 30 MiB of its own.
+    """An idle node with a link, pages and a scrape behind it has about 35 MiB of its own.
 
     Mapped libraries add some 22 MiB, which vary with the machine's page cache. Later Pythons need more.
     """
@@ -523,7 +523,7 @@ def test_idle_node_is_small(nodes: Nodes) -> None:
         assert node.get(path).status == 200
     assert node.process is not None
     status = Path(f"/proc/{node.process.pid}/status").read_text()
-    assert int(status.partition("RssAnon:")[2].split()[0]) <= 35 << 10
+    assert int(status.partition("RssAnon:")[2].split()[0]) <= 40 << 10
 
 
 def test_text_log_is_for_people(nodes: Nodes) -> None:

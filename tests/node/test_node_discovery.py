@@ -20,6 +20,7 @@ class Dialer:
         self.address = address
         self.state = DialerState.CONNECTING
         self.last_error: LailaError | None = None
+        self.peer_id = None
         self.closed = False
 
 
@@ -109,6 +110,7 @@ def test_failing_lookup_changes_nothing_and_is_shown() -> None:
         {
             "peer": "dns:nodes:7400",
             "address": None,
+            "peer_id": None,
             "state": "unresolved",
             "last_error": "nodes cannot be resolved: no such name",
         }
@@ -123,12 +125,14 @@ def test_failing_lookup_changes_nothing_and_is_shown() -> None:
         {
             "peer": "dns:nodes:7400",
             "address": "10.0.0.1:7400",
+            "peer_id": None,
             "state": "connecting",
             "last_error": "nobody there",
         },
         {
             "peer": "dns:nodes:7400",
             "address": None,
+            "peer_id": None,
             "state": "unresolved",
             "last_error": "nodes cannot be resolved: server failure",
         },

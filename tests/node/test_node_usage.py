@@ -34,6 +34,7 @@ def test_quick_pool_is_counted_each_time() -> None:
         "count": 1,
         "bytes": pool.backend.measure(sizes=True).nbytes,
         "error": None,
+        "replica": None,
     }
 
 

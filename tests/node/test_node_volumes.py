@@ -73,8 +73,12 @@ def test_the_status_names_a_volume_that_does_not_respond(
     ("call", "result", "reason"),
     [
         ("access", False, "the same fsGroup"),
-        ("statvfs", Mock(f_flag=os.ST_RDONLY), "mounted read-only"),
-        ("statvfs", Mock(f_flag=0, f_blocks=100, f_bavail=0), "it is full"),
+        (
+            "statvfs",
+            Mock(f_flag=os.ST_RDONLY, f_frsize=4096, f_blocks=9, f_bfree=5, f_bavail=5),
+            "mounted read-only",
+        ),
+        ("statvfs", Mock(f_flag=0, f_frsize=4096, f_blocks=100, f_bfree=0, f_bavail=0), "it is full"),
     ],
 )
 def test_a_node_is_not_ready_while_it_cannot_write_its_volume(

@@ -313,7 +313,13 @@ def test_what_a_failed_test_did_by_hand_is_kept(by_hand: tuple[Path, str]) -> No
     )
     told = [(one["what"], one.get("node", "")) for one in history]
     assert told[:2] == [("up", "node1"), ("up", "node2")]
-    assert told[2:] == [("fault", "node2"), ("heal", "node2"), ("kill", "node1"), ("note", "")]
+    assert told[2:] == [
+        ("fault", "node2"),
+        ("heal", "node2"),
+        ("note", "node1"),
+        ("kill", "node1"),
+        ("note", ""),
+    ]
     assert history[-1]["text"] == why
     assert [one["t"] for one in history] == sorted(one["t"] for one in history)
     logs = {path.name: path.read_text() for path in (left / "logs").iterdir()}

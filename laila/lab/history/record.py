@@ -64,8 +64,6 @@ FLUSH_INTERVAL = 0.05
 WORKLOAD = "workload"
 END = "end"
 STEP = "op"
-ROLE = "role"
-ROLE_END = "role-end"
 READS = frozenset({"remember", "exists", "load", "read"})
 """Operations of steps that change nothing: a failed one certainly had no effect."""
 PLOTTED = READS | {"memorize", "forget", "create", "write"}

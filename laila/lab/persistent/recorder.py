@@ -20,7 +20,7 @@ from typing import Any
 from laila.errors import LabError, LailaError
 from laila.lab.drivers.run_registry import Run
 from laila.lab.drivers.services import Service
-from laila.lab.history.record import ROLE, ROLE_END
+from laila.lab.history import ROLE, ROLE_END
 from laila.lab.persistent.event_log import Event, EventLog
 from laila.lab.persistent.view import LabView, NodeView, Probe, look
 from laila.lab.run import persistent_labs

@@ -6,7 +6,8 @@ from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
-from laila.lab.history.record import ROLE, ROLE_END, HistorySummary
+from laila.lab.history import ROLE, ROLE_END
+from laila.lab.history.record import HistorySummary
 from laila.lab.report.operation_columns import operations
 from laila.lab.topology import TEST
 

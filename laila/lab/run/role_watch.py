@@ -13,7 +13,8 @@ from functools import partial
 
 from laila.lab.faults.base import FaultContext
 from laila.lab.faults.roles import Roles
-from laila.lab.history.record import ROLE, ROLE_END, History
+from laila.lab.history import ROLE, ROLE_END
+from laila.lab.history.record import History
 from laila.system.runtime.threads import in_threads
 
 INTERVAL = 1.0

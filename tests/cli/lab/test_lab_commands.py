@@ -601,6 +601,9 @@ def test_these_are_all_commands() -> None:
         "lab image",
         "lab up",
         "lab status",
+        "lab ui",
+        "lab env",
+        "lab start",
         "lab down",
         "lab logs",
         "lab exec",
@@ -608,7 +611,7 @@ def test_these_are_all_commands() -> None:
         "lab doctor",
     }
     faults_ = {"lab fault", "lab fault inject", "lab fault heal", "lab fault list"}
-    others = {"lab recheck", "lab judge", "lab client"}
+    others = {"lab recheck", "lab judge", "lab client", "lab record"}
     assert set(every_command()) == groups | faults_ | others
 
 
