@@ -153,6 +153,10 @@ def first_start(operator: Operator, hosts: Sequence[Machine]) -> None:
     assert read_secrets(operator.folder / "cluster/secret") == secret
     assert "world" in operator.run(f"set -e\n{try_out}")
     operator.client("store.save('kept', artifact)")
+    operator.run(*blocks("Connect"))
+    lock = "laila lock report --store laila://node1:7400/cluster/app --secret-file /root/app.txt -- echo held"
+    send = "on node2 'umask 077; cat >/root/app.txt' <cluster/app.txt"
+    assert "held" in operator.run(f"{send} && on node2 /opt/laila/bin/{lock}")
 
 
 def upgrade_and_roll_back(operator: Operator, hosts: Sequence[Machine]) -> None:

@@ -83,6 +83,7 @@ def test_a_procedure_stops_at_a_step_that_fails(
         ("kubernetes.md", "Back up", "laila.backup"),
         ("kubernetes.md", "Move to another namespace", "moved.backup"),
         ("kubernetes.md", "Move to another namespace", "moved-values.yaml"),
+        ("ssh.md", "Connect", "cluster/app.txt"),
         ("ssh.md", "Back up", "cluster/laila.backup"),
     ],
 )
@@ -105,7 +106,7 @@ def test_the_configuration_for_machines_is_accepted(tmp_path: Path) -> None:
     secret = tmp_path / "secret"
     secret.write_text(laila.new_secret())
     secret.chmod(0o600)
-    text = found[1].replace("$1", "node1").replace("${peers%, }", '"node2:7400"')
+    text = found[1].replace("$1", "node1").replace("${peers%, }", '"node1:7400", "node2:7400"')
     text = text.replace("/etc/laila/secret", str(secret)).replace("/var/lib/laila", str(tmp_path))
     (tmp_path / "node.toml").write_text(text)
     argv = [
