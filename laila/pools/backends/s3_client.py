@@ -14,7 +14,7 @@ import hashlib
 from collections.abc import Mapping
 from typing import Any
 
-from laila.pools.backends.s3_errors import EXPIRED, is_throttled
+from laila.pools.backends.s3_errors import EXPIRED, UNEXPLAINED, is_throttled
 from laila.pools.backends.s3_listing import MAX_PARALLEL
 from laila.system.runtime.jitter import jitter
 
@@ -97,7 +97,9 @@ class _Renewal:
             request.context.setdefault("signing", {})["request_credentials"] = self._credentials
 
     def next_try(self, *, attempts: int, response: tuple[Any, Any] | None, **_: object) -> float | None:
-        if attempts > 1 or response is None or response[1].get("Error", {}).get("Code") not in EXPIRED:
+        if attempts > 1 or response is None:
+            return None
+        if response[1].get("Error", {}).get("Code") not in (*EXPIRED, UNEXPLAINED):
             return None
         self._credentials = _new_session(self._options, None).get_credentials()
         return _RETRY_DELAY

@@ -8,8 +8,17 @@ from typing import Any, NamedTuple
 from laila.pools.backends.server import system_reason
 
 ACCESS_ADVICE = "check the bucket, the credentials and their permissions"
-THROTTLED = ("SlowDown", "TooManyRequests", "429")
+THROTTLED = (
+    "SlowDown",
+    "TooManyRequests",
+    "429",
+    "Throttling",
+    "ThrottlingException",
+    "KMS.ThrottlingException",
+)
 EXPIRED = ("ExpiredToken", "TokenRefreshRequired")
+UNEXPLAINED = "400"
+"""The code of a refused HEAD request, whose answer has no body. That is all it says of expired credentials."""
 REASONS = {
     **dict.fromkeys(
         ("AccessDenied", "InvalidAccessKeyId", "SignatureDoesNotMatch", "403", *EXPIRED), "EACCES"
@@ -88,6 +97,10 @@ def explain(error: BaseException) -> Failure:
     )
     if isinstance(error, not_renewed):  # the source of a role's credentials may be away for a moment
         return Failure("EBUSY", "the credentials could not be renewed; check their source", is_refused=True)
+    if isinstance(error, exceptions.SSLError) and "CERTIFICATE_VERIFY_FAILED" in str(error):
+        return Failure(
+            "EACCES", "check the host name, or name its authority in AWS_CA_BUNDLE", is_refused=True
+        )
     timed_out = "timed out" in str(error).lower() or "Timeout" in type(error).__name__
     is_unsent = isinstance(error, exceptions.ConnectTimeoutError | exceptions.EndpointConnectionError)
     reason = "ETIMEDOUT" if timed_out else system_reason(error)
@@ -109,4 +122,8 @@ def _of_answer(status: int, code: str) -> Failure:
         return Failure(
             reason, "the credentials have expired; renew them, or use a role or a profile that does", True
         )
+    if code == UNEXPLAINED:
+        return Failure(reason, f"the credentials may have expired; else {ACCESS_ADVICE}", True)
+    if code == "RequestTimeTooSkewed":
+        return Failure(reason, "correct the clock of this machine", True)
     return Failure(reason, ACCESS_ADVICE, True)

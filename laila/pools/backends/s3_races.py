@@ -122,7 +122,9 @@ def _hold_back(request: Any, **_: object) -> None:
         before_headers, before_body = pauses
         before_headers()
         if hasattr(request.body, "read"):
-            request.body = _LateBody(request.body.read(), before_body)
+            body = request.body
+            request.body = _LateBody(body.read(), before_body)
+            body.seek(0)  # a throttled request is sent again from this one
         else:
             before_body()
 

@@ -56,6 +56,10 @@ def temporary_objects(pool):
     return [name for name in names if name.endswith(".probe")]
 
 
+def md5(body):
+    return base64.b64encode(hashlib.md5(body, usedforsecurity=False).digest()).decode()
+
+
 def like_google(request):
     if "aws-chunked" in request.headers.get("Content-Encoding", "") or "X-Amz-Trailer" in request.headers:
         return 403, "SignatureDoesNotMatch"
@@ -78,8 +82,7 @@ def test_a_service_without_trailers_and_batch_deletes_stores_and_empties(service
 def test_each_upload_has_the_checksum_that_object_lock_demands(service, monkeypatch):
     def check(request):
         if request.method == "PUT":
-            digest = base64.b64encode(hashlib.md5(request.body, usedforsecurity=False).digest()).decode()
-            matches.append(request.headers["Content-MD5"] == digest)
+            matches.append(request.headers["Content-MD5"] == md5(request.body))
 
     matches = []
     monkeypatch.setattr(s3, "PART", 5 * MIB)
@@ -92,7 +95,9 @@ def test_each_upload_has_the_checksum_that_object_lock_demands(service, monkeypa
 
 def test_a_key_that_takes_one_write_at_a_time_is_written_after_a_second(service, delays):
     def like_r2(request):
-        """Every other write of a key comes too soon."""
+        """Every other write of a key comes too soon. Like every real service, it verifies the checksum."""
+        if request.method == "PUT" and request.headers["Content-MD5"] != md5(request.body):
+            return 400, "BadDigest"
         is_too_soon = request.method == "PUT" and next(writes[request.path]) % 2
         return (429, "TooManyRequests") if is_too_soon else None
 
@@ -191,9 +196,27 @@ def test_credentials_that_are_renewed_in_their_file_carry_on_a_pool_and_an_uploa
             write(b"whole")
         assert pool.swap("k", record(b"one"), record(b"two"))
         assert files.names() == ["backup"]
+        renew("just-before-a-head")
+        assert pool.exists("k")
         valid[:] = ["third"]
         with pytest.raises(StorageError, match="the credentials have expired"):
             pool.get("k")
+
+
+@pytest.mark.parametrize(
+    ("code", "advice"),
+    [("RequestTimeTooSkewed", "correct the clock"), ("KMS.ThrottlingException", "limits the rate")],
+)
+def test_a_refusal_names_its_cause(service, code, advice):
+    with S3Pool(service(lambda request: (400, code))) as pool, pytest.raises(StorageError, match=advice):
+        pool.get("k")
+
+
+def test_an_unknown_authority_is_named(service, monkeypatch):
+    url = service(lambda request: None)
+    monkeypatch.delenv("AWS_CA_BUNDLE")
+    with S3Pool(url) as pool, pytest.raises(StorageError, match="AWS_CA_BUNDLE"):
+        pool.get("k")
 
 
 def test_a_source_of_credentials_that_has_only_expired_ones_is_named(service, aws_files, tmp_path):
