@@ -208,10 +208,9 @@ class KubernetesGateway:
                 status = getattr(error, "status", 0)
                 if status in race_statuses and not _is_namespace(_details(error)):
                     return None
-                advice = "try again later" if status in _BUSY else LOGIN_ADVICE
-                failure = self.server.cannot_lock(
-                    error, self._reason(error), advice, refused=status in _REFUSED
-                )
+                reason = self._reason(error)
+                advice = self._advice(status, reason)
+                failure = self.server.cannot_lock(error, reason, advice, refused=status in _REFUSED)
                 pause = _pause(error) if status in _BUSY else remaining
                 if may_retry and not status:  # an idle connection may have been closed: try a new one, once
                     may_retry = False
@@ -219,6 +218,15 @@ class KubernetesGateway:
             if SYSTEM.boot() + pause >= until:
                 raise failure
             SYSTEM.sleep(pause)
+
+    def _advice(self, status: int, reason: str) -> str:
+        if status in _BUSY:
+            return "try again later"
+        if not status and "certificate" in reason.lower():
+            return "check the kubeconfig's certificate-authority and tls-server-name"
+        if not status and self._client.configuration.proxy:
+            return "check that it and the proxy in front of it are running and accept this user"
+        return LOGIN_ADVICE
 
     def _reason(self, error: BaseException) -> str:
         """Describe the failure: the server's message, else the first cause of the error."""

@@ -3,7 +3,7 @@
 The authorities of clusters that were created long ago lack key identifiers. kubectl accepts them, but Python's default
 context and urllib3's are strict about that. The chain and the name are verified all the same.
 
-The client also lets NO_PROXY override a kubeconfig's `proxy-url`, and ignores its impersonation.
+The client also lets NO_PROXY override a kubeconfig's `proxy-url`, and ignores its login and its impersonation.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ from __future__ import annotations
 import ssl
 from collections.abc import Mapping
 from typing import Any
+from urllib.parse import unquote, urlsplit
 
 from laila.errors import BadConfig
 
@@ -40,7 +41,7 @@ def new_api_client(configuration: Any, file: str = "", context: str = "") -> Any
 
     cluster, user = _entries(file, context) if file else ({}, {})
     if cluster.get("proxy-url"):
-        configuration.no_proxy = ""
+        _use_proxy(configuration, str(cluster["proxy-url"]))
     try:
         client = ApiClient(configuration)
         if configuration.host.startswith("https:"):  # the client has no setting for a context
@@ -52,6 +53,19 @@ def new_api_client(configuration: Any, file: str = "", context: str = "") -> Any
     for name, value in _impersonation(user).items():
         client.set_default_header(name, value)
     return client
+
+
+def _use_proxy(configuration: Any, url: str) -> None:
+    from urllib3 import make_headers
+
+    parts = urlsplit(url)
+    if "://" not in url or parts.scheme not in ("http", "https", "socks5"):
+        raise BadConfig("the kubeconfig's proxy-url must begin with http://, https:// or socks5://")
+    configuration.no_proxy = ""
+    if parts.username and parts.scheme != "socks5":
+        login = f"{unquote(parts.username)}:{unquote(parts.password or '')}"
+        configuration.proxy_headers = make_headers(proxy_basic_auth=login)
+        configuration.proxy = parts._replace(netloc=parts.netloc.rpartition("@")[2]).geturl()
 
 
 def _entries(file: str, context: str) -> tuple[Mapping[str, Any], Mapping[str, Any]]:

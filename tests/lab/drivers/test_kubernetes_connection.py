@@ -15,7 +15,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from laila.errors import LabError, LockRefused
+from laila.errors import BadConfig, LabError, LockRefused
 from laila.lab.drivers.kubernetes.cluster import Cluster, open_stream
 from laila.locks import connect
 
@@ -62,7 +62,7 @@ def api(tmp_path, monkeypatch):
         do_POST = do_GET
 
         def do_CONNECT(self):
-            seen.tunnels.append(self.path)
+            seen.tunnels.append(self.headers["Proxy-Authorization"])
             self.send_response(200)
             self.end_headers()
             with socket.create_connection(server.server_address) as far, suppress(OSError):
@@ -150,6 +150,21 @@ def test_the_proxy_and_the_impersonation_of_a_kubeconfig_hold_for_every_request(
     assert len(api.tunnels) == len(api.requests)
     roles = {(one["Impersonate-User"], one["Impersonate-Group"]) for one in api.requests}
     assert roles == {("tester", "lab")}
+
+
+@every_request
+def test_the_login_of_a_proxy_reaches_only_the_proxy(api, request_):
+    api.configure(**{"proxy-url": api.proxy.replace("//", "//me:p%40ss@")})
+    with pytest.raises((LabError, LockRefused), match="the answer"):
+        request_()
+    assert set(api.tunnels) == {"Basic bWU6cEBzcw=="}
+    assert not any("Proxy-Authorization" in one for one in api.requests)
+
+
+def test_a_proxy_without_a_scheme_is_refused(api):
+    api.configure(**{"proxy-url": api.proxy.removeprefix("http://")})
+    with pytest.raises(BadConfig, match="must begin with http://"):
+        take_lock()
 
 
 def test_a_busy_server_is_asked_again_and_denies_no_right(api):
