@@ -16,9 +16,10 @@ from laila import Policy, ReplicatedPool, connect, constant
 from laila.errors import AuthenticationFailed, LailaError, QuorumLost, UpgradeRequired
 from laila.trust.authorities import credential
 from laila.trust.grants import NamedCredential
-from laila.version import LEVEL, VERSION, full_version
+from laila.version import LEVEL, full_version
 from tests.compatibility import next_release
 from tests.compatibility.next_release import NEXT_VERSION
+from tests.compatibility.previous_release import extract
 from tests.compatibility.upgrade_drill import run_drill, under_two_clients
 from tests.node.replicated_nodes import (
     address_of,
@@ -157,14 +158,7 @@ def test_no_call_fails_during_an_upgrade_a_rollback_and_its_finish(nodes: Nodes,
 
 def previous_release(folder: Path) -> tuple[Path, tuple[str, ...]]:
     """Extract the last release, and return its directory and its command."""
-    previous = folder / "previous"
-    previous.mkdir()
-    extract = (
-        f'source tools/lib/releases.sh; git archive "$(previous_commit {VERSION})" laila | tar -x -C "$0"'
-    )
-    subprocess.run(
-        ["bash", "-eo", "pipefail", "-c", extract, previous], cwd=Path(__file__).parents[2], check=True
-    )
+    previous = extract(folder / "previous", "laila")
     return previous, ("env", f"PYTHONPATH={previous}", sys.executable, "-P", "-m", "laila.cli.main")
 
 

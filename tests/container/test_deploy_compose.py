@@ -17,8 +17,8 @@ from typing import Any
 import pytest
 import yaml
 
-from tests.compatibility import next_release
-from tests.compatibility.upgrade_drill import run_drill
+from tests.compatibility import next_release, previous_release
+from tests.compatibility.upgrade_drill import run_drill, under_two_clients
 from tests.coordination.storages import new_pool_at
 from tests.support import pages
 from tests.support.waiting import wait_until
@@ -275,6 +275,56 @@ def test_no_call_fails_during_an_upgrade_a_rollback_and_its_finish(
     operator: Operator, tmp_path: Path
 ) -> None:
     run_drill(ComposeDeployment(operator), tmp_path)
+
+
+@pytest.mark.thorough
+def test_no_call_fails_during_an_upgrade_from_the_previous_release(operator, tmp_path):
+    """The deployment begins with that release's image and compose files, and `git pull` brings today's."""
+    old_image = previous_release.build_image()
+    previous_release.extract(operator.upstream, "compose")
+    operator.run(f"""
+        git -C ../upstream commit -am previous && git pull && git -C ../upstream revert --no-edit HEAD &&
+        docker tag {old_image} "$LAILA_IMAGE" && {GOOD_IMAGE}""")
+    operator.follow("First start")
+    operator.run("docker compose exec node1 laila secret credential write >compose/write-credential.txt")
+    operator.run(SAVE)
+    operator.follow("Back up")
+    operator.follow("Upgrade")
+
+    def python(image):
+        credential = operator.checkout / "compose/write-credential.txt"
+        credential.chmod(0o640)
+        return [
+            *(
+                "docker",
+                "run",
+                "--rm",
+                "--interactive",
+                "--no-healthcheck",
+                f"--network={operator.name}_peers",
+            ),
+            *(f"--user=10001:{credential.stat().st_gid}", f"--volume={credential}:/credential:ro"),
+            *("--env=LAILA_SECRET_FILE=/credential", "--env=LAILA_STATE_DIR=/tmp/state"),
+            "--env=LAILA_STORE=laila://node1:7400,node2:7400,node3:7400/cluster/app",
+            *("--entrypoint=python3", image),
+        ]
+
+    def version():
+        return operator.run("docker compose exec -T node1 laila --version")
+
+    def operate():
+        old_version = version()
+        operator.follow("Upgrade", 1)
+        assert version() != old_version
+        operator.follow("Roll back")
+        assert version() == old_version
+        operator.follow("Upgrade", 1)
+        operator.follow("Finish the upgrade")
+
+    under_two_clients(operate, python(old_image), python(IMAGE), tmp_path)
+    assert (operator.run(ANSWER), operator.run(LOAD)) == ("42\n", "kept\n")
+    assert operator.follow("Restore").endswith("42\n"), "the backup of the previous release"
+    assert operator.run(LOAD) == "kept\n"
 
 
 @pytest.mark.thorough

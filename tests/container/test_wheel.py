@@ -20,6 +20,7 @@ from laila.finder.campaign.saved_schedules import SavedSchedules
 from laila.lab.drivers.compose.builds import REPOSITORY
 from laila.lab.drivers.docker.images import ImageBuilder
 from laila.promises.images import NODE
+from tests.compatibility import previous_release
 from tests.support import pages
 from tests.support.pages import ROOT
 from tests.support.wheels import build_wheel, install
@@ -171,3 +172,14 @@ def test_laila_beside_a_compose_file_of_the_user(user: User) -> None:
     assert "1 passed" in user.run("pytest", "existing").stdout
     (user.home / "existing/test_app.py").write_text(OWN_SERVICE)
     user.run("pytest test_app.py", "existing")
+
+
+@pytest.mark.thorough
+def test_a_project_of_the_previous_release_passes_after_the_steps_of_the_changelog(user):
+    paths = "laila", "compose", "images", "k8s", "pyproject.toml", "README.md", "LICENSE"
+    previous = previous_release.extract(user.home / "previous", *paths)
+    user.run(f"PYTHONPATH={previous} python -m laila.cli.main init", "old")
+    assert "laila_write_credential" in (user.home / "old/compose.yaml").read_text(), (
+        "as that release wrote it"
+    )
+    assert "1 passed" in user.run("laila init; pytest", "old").stdout
