@@ -178,7 +178,7 @@ def upgrade_and_roll_back(operator: Operator, hosts: Sequence[Machine]) -> None:
         assert all("/new/bin/python" in host.run("pgrep", "-au", "laila") for host in hosts[:3])
         operator.run(roll_back)
         assert operator.releases() == [old] * 3
-    assert "nothing to finish" in operator.run(*blocks("Finish the upgrade"))
+    assert "the upgrade is finished" in operator.run(*blocks("Finish the upgrade"))
 
 
 def scale(operator: Operator, hosts: Sequence[Machine]) -> None:
