@@ -63,7 +63,7 @@ try: codec.decode(({forged("polars.Series", b"").head}, ()))
 except errors.UnsupportedType as error: print(error)
 """
     assert run(sys.executable, "-c", program) == (
-        "the value needs polars 1.32 or newer, but polars 1.9.0 is installed: pip install 'laila-kit[polars]'\n"
+        "the value needs polars 2.0 or newer, but polars 1.9.0 is installed: pip install 'laila-kit[polars]'\n"
     )
 
 

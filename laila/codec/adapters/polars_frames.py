@@ -5,7 +5,6 @@ pyarrow reads and validates the stream. polars gets only the types that it write
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from typing import Any
 
 import polars as pl
@@ -18,12 +17,6 @@ _KINDS = "null boolean integer floating large_string large_binary date32 time64 
 _TESTS = [
     getattr(pa.types, f"is_{kind}") for kind in f"{_KINDS} large_list fixed_size_list struct map".split()
 ]
-_RECENT = {"Float16": pa.float16(), "Map": pa.map_(pa.int8(), pa.int8())}
-_LACKING = {kind.id: name for name, kind in _RECENT.items() if not hasattr(pl, name)}
-"""The types that this release of polars lacks. It would convert them silently, and Float16 to wrong numbers."""
-
-# polars 1.32 creates its global categories on first use. A column that is read before that gets other categories.
-pl.Categories()
 
 
 def _is_known(field: Any) -> bool:
@@ -59,8 +52,6 @@ def _split(value: Any) -> tuple[RawBytes]:
 def _join(data: memoryview) -> Any:
     table = join_table(data)
     require(all(map(_is_known, table.schema)), "it has a type that polars does not write")
-    if _LACKING:
-        _require_dtypes(table.schema)
     try:
         # Numbers as names, because polars would rename a column whose name is empty.
         frame = pl.from_arrow(table.rename_columns(list(map(str, range(table.num_columns)))), rechunk=False)
@@ -70,14 +61,6 @@ def _join(data: memoryview) -> Any:
     if frame.height != table.num_rows:
         raise ValueError("it has no frames with rows and without columns")
     return frame
-
-
-def _require_dtypes(fields: Iterable[Any]) -> None:
-    for field in fields:
-        kind = field.type
-        if kind.id in _LACKING:
-            raise ValueError(f"it has no dtype {_LACKING[kind.id]}")
-        _require_dtypes(map(kind.field, range(kind.num_fields)))
 
 
 def _join_series(data: memoryview) -> Any:
