@@ -1,8 +1,12 @@
-"""The steps of the jobs that run our tests, on an imitation of GitHub's runner. Nothing is installed or tested."""
+"""The steps of our jobs, on an imitation of GitHub's runner. Nothing is installed on this machine, or published."""
 
 from __future__ import annotations
 
+import os
+import re
 import shutil
+import subprocess
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -10,6 +14,7 @@ from typing import Any
 import pytest
 import yaml
 
+from laila.version import VERSION
 from tests.support.runner import Runner, fresh_runner
 
 pytestmark = pytest.mark.real
@@ -91,3 +96,44 @@ def test_a_machine_that_is_not_githubs_is_left_alone(runner: Runner) -> None:
     with pytest.raises(AssertionError, match="only on GitHub's runners"):
         runner.run(job_of("tests", "tests"))
     assert runner.calls() == []
+
+
+@pytest.fixture
+def clone():
+    """A runner whose checkout is a clone of this repository."""
+    with fresh_runner() as runner:
+        subprocess.run(["git", "clone", "--quiet", "--no-hardlinks", ROOT, runner.checkout], check=True)
+        runner.environment |= {"GITHUB_OUTPUT": str(runner.home / "output"), "GITHUB_REPOSITORY": "Ada/Laila"}
+        yield runner
+
+
+@pytest.mark.thorough
+def test_the_image_gets_its_name_and_version(clone):
+    clone.stand_in("docker", "echo sha256:0a1b")
+    clone.environment |= yaml.safe_load((ROOT / ".github/workflows/images.yml").read_text())["env"]
+    clone.run(job_of("images", "node"))
+    outputs = dict(line.split("=") for line in (clone.home / "output").read_text().splitlines())
+    assert outputs["name"].endswith("/ada/laila/node")
+    assert (outputs["version"], outputs["digest"]) == (VERSION, "sha256:0a1b")
+
+
+@pytest.mark.thorough
+def test_a_tag_builds_a_wheel_that_works_once_the_changelog_has_a_date(clone):
+    subprocess.run([sys.executable, "-m", "venv", clone.home / "python"], check=True)
+    clone.environment |= {name: value for name, value in os.environ.items() if name.startswith("PIP_")}
+    clone.environment["PATH"] = f"{clone.home}/python/bin:{clone.environment['PATH']}"
+    clone.environment["GITHUB_REF_NAME"] = f"v{VERSION}"
+    changelog = clone.checkout / "CHANGELOG.md"
+
+    def build(date):
+        changelog.write_text(
+            re.sub(rf"(?m)^## {VERSION} .*", f"## {VERSION} ({date})", changelog.read_text())
+        )
+        clone.run(job_of("release", "build"), timeout=600)
+
+    with pytest.raises(AssertionError, match="has no date"):
+        build("not yet released")
+    build("2027-01-01")
+    assert [wheel.name for wheel in clone.checkout.glob("dist/*.whl")] == [
+        f"laila_kit-{VERSION}-py3-none-any.whl"
+    ]
