@@ -108,7 +108,7 @@ def test_the_check_refuses_paths_that_the_start_would(tmp_path, check):
 @pytest.mark.smoke
 def test_the_example_of_the_readme_survives_a_killed_node(tmp_path, nodes):
     readme = (pages.ROOT / "README.md").read_text()
-    make_secret, start = re.search(r"Start a node with `(.*); (laila node .*?)`", readme).groups()
+    make_secret, start = re.search(r"(?m)^(laila secret .*) && (laila node .*)", readme).groups()
     node = nodes.node("readme")
     program = re.search(r"```python\n(.*?)```", readme, re.DOTALL)[1].replace("127.0.0.1:7400", node.address)
     variables = environment({"HOME": str(tmp_path), "XDG_STATE_HOME": ""})
