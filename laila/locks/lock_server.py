@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from laila.errors import BadConfig
 from laila.locks.addresses import require_intact
-from laila.servers.server_address import one_line, split
+from laila.servers.server_address import causes, one_line, split
 from laila.system.runtime.clock import SYSTEM, Clock
 
 MAX_PREFIX = 200
@@ -70,6 +70,5 @@ class ActiveRequests[Request]:
 
 def first_cause(error: BaseException) -> str:
     """Return the message of the root cause of `error`, on one line."""
-    while error.__cause__ or error.__context__:
-        error = error.__cause__ or error.__context__ or error
-    return one_line(error)
+    *_, first = causes(error)
+    return one_line(first)

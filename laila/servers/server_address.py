@@ -8,7 +8,7 @@ from __future__ import annotations
 import importlib.util
 import re
 import traceback
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from types import ModuleType
 from typing import Any
@@ -214,10 +214,25 @@ def _is_untrusted(error: BaseException) -> bool:
     """Whether the error was caused by a certificate of the server that this client does not trust."""
     import ssl
 
-    cause: BaseException | None = error
-    while cause is not None and not isinstance(cause, ssl.SSLCertVerificationError):
-        cause = cause.__cause__ or cause.__context__
-    return cause is not None
+    return any(isinstance(cause, ssl.SSLCertVerificationError) for cause in causes(error))
+
+
+def causes(error: BaseException) -> Iterator[BaseException]:
+    """Yield the error of a request, and what has led to it, down to the first cause.
+
+    If the program makes the request inside an `except` block of its own, Python chains that exception too. It is left
+    out, because it was caught in a frame through which this error has not passed.
+    """
+    while True:
+        yield error
+        context = error.__context__
+        frames = {frame for frame, _ in traceback.walk_tb(error.__traceback__)}
+        if error.__cause__ is not None:
+            error = error.__cause__
+        elif context is not None and context.__traceback__ and context.__traceback__.tb_frame in frames:
+            error = context
+        else:
+            return
 
 
 def one_line(error: BaseException | str) -> str:

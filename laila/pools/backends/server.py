@@ -26,7 +26,7 @@ from laila.pools.changes import Changes
 from laila.pools.pool_table import PoolTable
 from laila.pools.record_format import peek_many
 from laila.pools.store_binding import ID_KEY, StoreBinding
-from laila.servers.server_address import LOGIN_ADVICE, ServerAddress, split, with_options
+from laila.servers.server_address import LOGIN_ADVICE, ServerAddress, causes, split, with_options
 from laila.servers.server_clock import ServerClock
 from laila.system.name_rules import SHORT_NAME, SHORT_NAME_RULE
 
@@ -142,12 +142,11 @@ class ServerBackend(Backend, Served, Shared):
         return failure if isinstance(error, str) else self.server.caused(failure, error)
 
 
-def system_reason(error: BaseException | None) -> str:
+def system_reason(error: BaseException) -> str:
     """Return the errno name of a lost or refused connection, from the causes of the client's error."""
-    while error is not None:
-        if isinstance(error, TimeoutError):
+    for cause in causes(error):
+        if isinstance(cause, TimeoutError):
             return "ETIMEDOUT"
-        if isinstance(error, OSError) and (name := errno.errorcode.get(error.errno or 0)):
+        if isinstance(cause, OSError) and (name := errno.errorcode.get(cause.errno or 0)):
             return name
-        error = error.__cause__ or error.__context__
     return "ENOTCONN"

@@ -142,6 +142,15 @@ def test_the_name_and_the_chain_are_still_verified(api, request_, wrong, tmp_pat
     assert api.requests == []
 
 
+def test_an_error_that_the_program_is_handling_is_not_given_as_the_reason(api):
+    api.configure(**{"tls-server-name": "other.test"})
+    try:
+        raise KeyError("the program's own")
+    except KeyError:
+        with pytest.raises(LockRefused, match="certificate is not valid for"):
+            take_lock()
+
+
 @every_request
 def test_the_proxy_and_the_impersonation_of_a_kubeconfig_hold_for_every_request(api, request_):
     api.configure({"as": "tester", "as-groups": ["lab"]}, **{"proxy-url": api.proxy})
