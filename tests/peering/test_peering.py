@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import gc
 import threading
 import time
+import weakref
 
 import numpy as np
 import pytest
@@ -37,6 +39,18 @@ def test_both_sides_list_each_other_when_peering_returns() -> None:
         assert 0 < a.peers[b.global_id].ping() < 60
         assert time.time() - a.peers[b.global_id].last_contact < 60
         assert b.communication.connections == [port_b]
+
+
+def test_a_closed_link_is_freed_without_a_garbage_collection() -> None:
+    gc.disable()
+    try:
+        with node("server") as (server, port):
+            with node("client") as (client, _):
+                client.communication.add_tcpip_peer("127.0.0.1", port.port, SECRET)
+                link = weakref.ref(server.peers[client.global_id].link)
+            wait_until(lambda: link() is None, "the link to be freed")
+    finally:
+        gc.enable()
 
 
 @pytest.mark.parametrize(

@@ -245,7 +245,7 @@ def test_a_hung_disk_takes_one_window_and_stops_no_link(site: Site) -> None:
             sender.meet()
             assert sender.session.unsent == len(LARGE) - WINDOW
             for timeouts in 2, 4:
-                site.link_to(sender).check_progress(time.monotonic() + timeouts * LIMITS.request_timeout)
+                site.link_to(sender).progress.check(time.monotonic() + timeouts * LIMITS.request_timeout)
             sender.session.request(GET)
             assert send_until(sender, wire.Reply).request_id == 2
         assert send_until(sender, wire.Reply).request_id == 1
@@ -268,7 +268,7 @@ def test_a_read_from_a_hung_disk_fails_and_its_link_stays(site: Site) -> None:
         read = site.peer.remember("key")
 
         def has_ended() -> bool:
-            link.check_progress(time.monotonic() + 0.6 * LIMITS.request_timeout)
+            link.progress.check(time.monotonic() + 0.6 * LIMITS.request_timeout)
             return read.done
 
         wait_until(has_ended, "the read to fail")
@@ -294,11 +294,11 @@ def reported(site: Site, peer: HandMovedPeer, *, advancing: bool) -> set[int]:
     """Return the requests whose progress the node reports, after another transfer has advanced or not."""
     link = site.link_to(peer)
     peer.meet()
-    link.check_progress(time.monotonic())
+    link.progress.check(time.monotonic())
     peer.meet()
     if advancing:
         site.spool.copy([b"block"], 5).close()
-    link.check_progress(time.monotonic())
+    link.progress.check(time.monotonic())
     peer.session.ping(b"")
     peer.send_piece()
     events: list[Any] = []
@@ -383,7 +383,7 @@ def test_slow_readers_fail_neither_another_read_nor_a_relayed_write(site: Site) 
             site.peer.at("far").memorize(constant(LARGE)).wait(30)
         for reader, left in (last, 1), (second, 0):
             for timeouts in 2, 4:
-                site.link_to(reader).check_progress(time.monotonic() + timeouts * LIMITS.request_timeout)
+                site.link_to(reader).progress.check(time.monotonic() + timeouts * LIMITS.request_timeout)
             assert len(site.link_to(reader).unsent_answers()) == left
 
 

@@ -33,7 +33,7 @@ def test_a_relayed_answer_counts_until_it_is_dropped() -> None:
             idle.read_until(wire.BodyOffered)
             with relay.communication.paused():
                 assert budget.used == MIB
-            relay.peers[idle.node_id].link.check_progress(time.monotonic() + 10 * QUIET.request_timeout)
+            relay.peers[idle.node_id].link.progress.check(time.monotonic() + 10 * QUIET.request_timeout)
             assert isinstance(unpack_error(idle.read_until(wire.Failure).envelope), DeadlineExceeded)
             wait_until(lambda: budget.used == 0, "the memory to be free")
 

@@ -276,7 +276,7 @@ class Link(Multiplexer):
             self.ping(now)
         self._ticked_at = now
         self._check_liveness(now)
-        self.check_progress(now)
+        self.progress.check(now)
         self._confirm_receipt()
         if self.retired_as:
             self.close_when_idle()

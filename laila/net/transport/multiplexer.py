@@ -1,4 +1,4 @@
-"""The requests in flight on one link, in both directions: their answers, deadlines, and the memory for their bodies.
+"""The requests in flight on one link, in both directions: their answers, and the memory for their bodies.
 
 Many threads share one connection, and answers may come in any order. `Channel` below this class moves bytes, and
 wire/session.py turns them into events. This class knows which call each event belongs to. Suppose that Ann's process
@@ -13,11 +13,7 @@ calls `remember` for an array of 100 MB at Bob's node:
 5. At Ann, `handle` takes the call out of `pending`, and completes it with the answer.
 
 A timeout, a cancellation or the loss of the link may race with step 5. The rule is that whoever removes a call from
-`pending` completes it, so that happens exactly once.
-
-**Timeouts.** A fixed deadline would fail that array on a slow network. So a call fails only after `request_timeout`
-without progress (`check_progress`). It makes progress while its body or that of its answer moves, while the other side
-reports that its work advances, and while it may still be on its way (round_trips.py).
+`pending` completes it, so that happens exactly once. progress_watch.py decides when a call has timed out.
 
 **Batches.** Small calls that wait at the same time share one frame (`collect`), but each stays a request with its own
 id. One `remember` of many ids would be simpler, but then a missing entry would fail the others, and a slow one would
@@ -60,6 +56,7 @@ from laila.net.transport.call_order import CallOrder, OrderedCall, PendingCall
 from laila.net.transport.channel import Channel
 from laila.net.transport.dispatch_order import DispatchOrder
 from laila.net.transport.memory_budget import MemoryBudget, MemoryClaim
+from laila.net.transport.progress_watch import ProgressWatch
 from laila.net.transport.reactor import Reactor
 from laila.net.transport.round_trips import RoundTrips
 from laila.net.transport.spooling import BodyReader
@@ -163,16 +160,11 @@ class Multiplexer(Channel):
     """The layer of a link that matches answers to calls, and passes requests to a server."""
 
     __slots__ = (
+        "__weakref__",
         "_answering",
         "_batch_limit",
         "_burst",
-        "_checked_at",
         "_order",
-        "_progressed_at",
-        "_receipts",
-        "_receiving_since",
-        "_renewed",
-        "_sending_since",
         "_served",
         "_spooled",
         "_unmeasured",
@@ -188,6 +180,7 @@ class Multiplexer(Channel):
         "peer_id",
         "pending",
         "principal",
+        "progress",
         "requests_out",
         "reserved",
         "role",
@@ -238,18 +231,7 @@ class Multiplexer(Channel):
         self.decoded: dict[int, MemoryReservation] = {}
         """The memory for the decoded arguments of the other side's large requests, until they are answered."""
         self.round_trips = RoundTrips(limits.request_timeout)
-        self._checked_at = time.monotonic()
-        """When the progress of calls was last checked."""
-        self._progressed_at = self._checked_at
-        """When any call last made progress."""
-        self._renewed: dict[int, float] = {}
-        """When each call that has made progress last did so, by request id."""
-        self._receiving_since = self._checked_at, 0
-        """Since when the session has received the same number of bytes of bodies, and that number."""
-        self._sending_since = self._checked_at, 0
-        """Since when large answers have been waiting without a chunk being sent, and the number of chunks."""
-        self._receipts = 0
-        """How many times the other side has reported that it receives this side's bytes, or works on a large call."""
+        self.progress = ProgressWatch(self)
         self.limits = limits
         self.budgets = budgets
         self._unmeasured = 0
@@ -324,8 +306,15 @@ class Multiplexer(Channel):
             return (
                 parked + sum(request_id <= last for request_id in list(self.pending)),
                 self.session.unsent,
-                self._receipts,
+                self.progress.receipts,
             )
+
+    def ping(self, now: float) -> None:
+        """Send a ping to check that the other side is alive, and measure the round trip."""
+        with self.lock:
+            self.round_trips.sent(now)
+            self.session.ping(repr(now).encode())
+            self.flush_locked()
 
     # ---- requests ----
 
@@ -435,14 +424,14 @@ class Multiplexer(Channel):
                 self.drive(oldest[0], min(deadline, time.monotonic() + _CAPACITY_INTERVAL))
             else:
                 time.sleep(0.001)  # the oldest calls are relayed ones, which the I/O thread completes
-            deadline = max(deadline, self._progressed_at + timeout)
+            deadline = max(deadline, self.progress.progressed_at + timeout)
             if time.monotonic() > deadline:
                 raise DeadlineExceeded(f"{self.where()} still had {limit} requests in flight at the timeout")
 
     def cancel(self, future: Future | PendingCall) -> None:
         """Cancel a call that was sent, so that the other side stops working and sending. It may have run anyway."""
         for request_id in self._requests_of(future):
-            self._give_up(request_id, "its caller no longer waits")
+            self.give_up(request_id, "its caller no longer waits")
 
     def take_back(self, future: Future) -> bool:
         """Cancel a call without completing its future. Return False if this link has done that, or is about to."""
@@ -463,7 +452,8 @@ class Multiplexer(Channel):
             if is_long_poll(call) and self.withdraw(request_id) is not None:
                 call.failed(Closed("the node was closed while this call waited for a write"))
 
-    def _give_up(self, request_id: int, reason: str) -> None:
+    def give_up(self, request_id: int, reason: str) -> None:
+        """Cancel a request, and fail its call with DeadlineExceeded, unless it has ended."""
         if (call := self.withdraw(request_id)) is not None:
             call.failed(DeadlineExceeded(f"{call.what}: {reason}; it may have run"))
 
@@ -601,12 +591,7 @@ class Multiplexer(Channel):
         elif kind is wire.BodyReceived:
             self._on_body_received(event)
         elif kind is wire.ProgressReport:
-            reported = self.pending_call(event.request_id)
-            if not event.request_id or getattr(reported, "large", False):
-                self._receipts += 1
-            self._renew(event.request_id, time.monotonic())
-            if (FrameKind.REPLY_BODY, event.request_id) in self.session.receiving:  # it waits for a disk
-                self._receiving_since = time.monotonic(), self.session.body_bytes_in
+            self.progress.reported(event.request_id)
         elif kind is wire.Cancelled:
             withdrawn = self.dispatch_order.withdraw(event.request_id)
             if withdrawn or not self.dispatch_order.holds_back(event):
@@ -731,108 +716,6 @@ class Multiplexer(Channel):
         elif call := self.withdraw(request_id):
             error.executed = "no"
             call.failed(error)
-
-    def _watch_sources(self, now: float) -> None:
-        """Keep both sides from giving up on a body that waits for this side's disk, or for its turn to use it."""
-        with self.lock:
-            starved = [body for body in self.session.waiting.values() if body.credit and not body.is_ready]
-            for body in starved:
-                if body.kind == FrameKind.REPLY_BODY:
-                    self.session.report_progress(body.request_id)
-            if starved and not any(body.loaded or body.is_ready for body in self.session.unsent_answers):
-                self._sending_since = now, self.session.chunks_sent  # the other side has nothing to take
-        for body in starved:
-            if isinstance(body.source, BodyReader):
-                body.source.fail_if_stalled(now, self.limits.request_timeout / 2)
-
-    # ---- progress ----
-
-    def check_progress(self, now: float) -> None:
-        """Report the progress of the other side's requests, and fail the calls of this side that make none."""
-        since, self._checked_at = self._checked_at, now
-        if self.session.waiting:
-            self._watch_sources(now)
-        if self.session.receiving:
-            self.review_bodies()
-        with self.lock:
-            for request_id, activity in self.activities.copy().items():
-                if activity.has_advanced(since):
-                    self.session.report_progress(request_id)
-            self._renew_offers_locked(since, now)
-            for request_id in self.session.moving():
-                self._renew(request_id, now)
-            awaited = sum(body.size for body in self.session.receiving.values() if body.is_awaited)
-            if self.session.out_bytes:
-                self.flush_locked()
-        timeout = self.limits.request_timeout
-        delay = self.round_trips.delay(now, self.last_contact)
-        self._drop_untaken_answers(now, timeout + delay)
-        if self.session.receiving:  # a body may be leaving room for one that was cancelled since
-            for budget in self.budgets.calls, self.budgets.internal:
-                budget.serve()
-        if not awaited or self.session.body_bytes_in != self._receiving_since[1]:
-            self._receiving_since = now, self.session.body_bytes_in
-        elif now - self._receiving_since[0] > timeout + delay:  # other bodies wait for this memory
-            self.refuse(
-                PeerLost(f"{self.where()} sent nothing of a body of {awaited} bytes for {timeout:g} s")
-            )
-            return
-        for request_id in list(self._renewed):
-            if request_id not in self.pending:
-                del self._renewed[request_id]
-        self._expire_calls(since, now, delay)
-
-    def _expire_calls(self, since: float, now: float, delay: float) -> None:
-        """Fail the calls without progress. `delay` is how long a message may be on its way at present."""
-        timeout = self.limits.request_timeout
-        waits = self._receiving_since[0] < now
-        for request_id, (call, deadline) in self.pending.copy().items():
-            age = now - self._renewed.get(request_id, deadline - timeout)
-            if age >= timeout + delay:
-                self._give_up(request_id, f"{self.where()} gave no answer in time")
-            elif age > now - since:
-                waits = True
-                if age < delay:  # it may not even have arrived yet
-                    self._progressed_at = now
-                    call.progressed(now)
-        if waits and self.round_trips.sent_at is None:
-            self.ping(now)  # its round trip tells whether the network is slow, or the peer
-
-    def _renew_offers_locked(self, since: float, now: float) -> None:
-        """Count it as progress of a call if its body waits for memory behind transfers that advance."""
-        for (kind, request_id), body in self.session.receiving.items():
-            if not body.accepted and body.waits_for is not None and body.waits_for.has_advanced(since):
-                if kind == FrameKind.REQUEST_BODY:
-                    self.session.report_progress(request_id)
-                else:
-                    self._renew(request_id, now)
-
-    def _drop_untaken_answers(self, now: float, timeout: float) -> None:
-        """Free the large answers of a peer that takes none of them, because others may be waiting for the memory."""
-        with self.lock:
-            session = self.session
-            if session.chunks_sent != self._sending_since[1] or not session.unsent_answers:
-                self._sending_since = now, session.chunks_sent
-            elif now - self._sending_since[0] > timeout:
-                error = DeadlineExceeded(
-                    f"the call has run, but its answer was not taken for {timeout:.0f} s"
-                )
-                session.drop_answers(pack_error(error))
-                self.flush_locked()
-
-    def ping(self, now: float) -> None:
-        """Send a ping to check that the other side is alive, and measure the round trip."""
-        with self.lock:
-            self.round_trips.sent(now)
-            self.session.ping(repr(now).encode())
-            self.flush_locked()
-
-    def _renew(self, request_id: int, now: float) -> None:
-        """Record that a call has made progress, which restarts its timeout."""
-        if entry := self.pending.get(request_id):
-            self._renewed[request_id] = now
-            self._progressed_at = now
-            entry[0].progressed(now)
 
 
 def give_back(memory: MemoryClaim | None) -> None:
