@@ -52,7 +52,7 @@ def test_whole_nodes_pass_under_faults(kind: str, tmp_path: Path) -> None:
 
 @pytest.mark.real
 @pytest.mark.long
-@pytest.mark.thorough(but=["redis"])
+@pytest.mark.thorough(but=["redis", "postgres"])
 def test_a_write_whose_reply_is_lost_takes_effect_once(kind: str, tmp_path: Path) -> None:
     plan = Plan(("register:ratio=0.4",), KINDS[kind].lost_replies[0], settle=0.5)
     result = checked(kind, 2, plan, tmp_path)

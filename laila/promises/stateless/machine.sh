@@ -49,8 +49,11 @@ case $role-$kind in
     export MINIO_FS_OSYNC=on MINIO_BROWSER=off MINIO_UPDATE=off
     exec "$program" server data --address "127.0.0.1:$place" --certs-dir certs
     ;;
-  node-postgres) echo "postgresql://laila:$(<"$password_file")@$place/postgres?timeout=3" >url ;;
-  node-redis) echo "redis://:$(<"$password_file")@$place?timeout=3" >url ;;
+  node-postgres)
+    echo "postgresql://laila:$(<"$password_file")@$place/postgres?timeout=3" >url
+    echo "$(<url)&locks=advisory" >locks-url
+    ;;
+  node-redis) echo "redis://:$(<"$password_file")@$place?timeout=3" | tee url >locks-url ;;
   node-s3) echo "s3://laila:$(<"$password_file")@laila?endpoint=http://$place&timeout=3" >url ;;
 esac
 exec "$program" -m laila.cli.main node

@@ -133,7 +133,7 @@ def stateless(kind: str, count: int = 3) -> Topology:
     # Pools refuse conditional writes on MinIO, where one could bring a forgotten entry back.
     workloads: tuple[str, ...] = ("register",) if kind == "s3" else ("register", "cas")
     if KINDS[kind].lock:
-        environment[LOCKS_FILE] = "{state}/url"
+        environment[LOCKS_FILE] = "{state}/locks-url"
         workloads += ("lock",)
     nodes = [
         NodeSpec(
