@@ -33,6 +33,7 @@ from laila.net.limits import Limits
 from laila.net.transport.body_offer import BodyOffer
 from laila.net.transport.credentials import LinkCredentials
 from laila.net.transport.multiplexer import Budgets, LinkState, Multiplexer, RequestServer
+from laila.net.transport.progress_watch import ProgressWatch
 from laila.net.transport.reactor import Reactor
 from laila.net.transport.tls import explain, peer_identity
 from laila.net.wire import frames as wire
@@ -70,6 +71,7 @@ class Link(Multiplexer):
     """One connection to another node."""
 
     __slots__ = (
+        "__weakref__",
         "_answered_at",
         "_counted",
         "_owner",
@@ -77,6 +79,7 @@ class Link(Multiplexer):
         "_thawed_at", "_ticked_at", "_ticks",
         "credentials",
         "error",
+        "progress",
         "reason",
         "retired_as",
         "retired_at",
@@ -105,6 +108,7 @@ class Link(Multiplexer):
         """The code of the goodbye that was sent or received."""
         self.retired_at = 0.0
         self.credentials = LinkCredentials(dialed)
+        self.progress = ProgressWatch(self)
         self._owner = owner
         self._answered_at = 0.0
         """When a tick last saw that the handshake is not held up by the dialed node."""
@@ -135,6 +139,9 @@ class Link(Multiplexer):
     def on_offered(self, event: wire.BodyOffered) -> None:
         self.require_open()
         BodyOffer(self, event).consider()
+
+    def on_progress(self, request_id: int) -> None:
+        self.progress.reported(request_id)
 
     def on_denied(self, error: AccessDenied) -> None:
         self._owner.denied(self, error)

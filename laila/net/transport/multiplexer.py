@@ -56,7 +56,6 @@ from laila.net.transport.call_order import CallOrder, OrderedCall, PendingCall
 from laila.net.transport.channel import Channel
 from laila.net.transport.dispatch_order import DispatchOrder
 from laila.net.transport.memory_budget import MemoryBudget, MemoryClaim
-from laila.net.transport.progress_watch import ProgressWatch
 from laila.net.transport.reactor import Reactor
 from laila.net.transport.round_trips import RoundTrips
 from laila.net.transport.spooling import BodyReader
@@ -160,7 +159,6 @@ class Multiplexer(Channel):
     """The layer of a link that matches answers to calls, and passes requests to a server."""
 
     __slots__ = (
-        "__weakref__",
         "_answering",
         "_batch_limit",
         "_burst",
@@ -180,7 +178,8 @@ class Multiplexer(Channel):
         "peer_id",
         "pending",
         "principal",
-        "progress",
+        "progressed_at",
+        "receipts",
         "requests_out",
         "reserved",
         "role",
@@ -231,7 +230,10 @@ class Multiplexer(Channel):
         self.decoded: dict[int, MemoryReservation] = {}
         """The memory for the decoded arguments of the other side's large requests, until they are answered."""
         self.round_trips = RoundTrips(limits.request_timeout)
-        self.progress = ProgressWatch(self)
+        self.progressed_at = time.monotonic()
+        """When any call last made progress."""
+        self.receipts = 0
+        """How many times the other side has reported that it receives this side's bytes, or works on a large call."""
         self.limits = limits
         self.budgets = budgets
         self._unmeasured = 0
@@ -251,6 +253,10 @@ class Multiplexer(Channel):
     @abstractmethod
     def on_offered(self, event: wire.BodyOffered) -> None:
         """Decide what becomes of a body that the other side offers; see body_offer.py."""
+
+    @abstractmethod
+    def on_progress(self, request_id: int) -> None:
+        """Handle the other side's report that a call advances; see progress_watch.py."""
 
     @abstractmethod
     def refuse(self, error: LailaError) -> None:
@@ -306,7 +312,7 @@ class Multiplexer(Channel):
             return (
                 parked + sum(request_id <= last for request_id in list(self.pending)),
                 self.session.unsent,
-                self.progress.receipts,
+                self.receipts,
             )
 
     def ping(self, now: float) -> None:
@@ -424,7 +430,7 @@ class Multiplexer(Channel):
                 self.drive(oldest[0], min(deadline, time.monotonic() + _CAPACITY_INTERVAL))
             else:
                 time.sleep(0.001)  # the oldest calls are relayed ones, which the I/O thread completes
-            deadline = max(deadline, self.progress.progressed_at + timeout)
+            deadline = max(deadline, self.progressed_at + timeout)
             if time.monotonic() > deadline:
                 raise DeadlineExceeded(f"{self.where()} still had {limit} requests in flight at the timeout")
 
@@ -591,7 +597,7 @@ class Multiplexer(Channel):
         elif kind is wire.BodyReceived:
             self._on_body_received(event)
         elif kind is wire.ProgressReport:
-            self.progress.reported(event.request_id)
+            self.on_progress(event.request_id)
         elif kind is wire.Cancelled:
             withdrawn = self.dispatch_order.withdraw(event.request_id)
             if withdrawn or not self.dispatch_order.holds_back(event):

@@ -16,50 +16,35 @@ from __future__ import annotations
 
 import time
 import weakref
-from typing import TYPE_CHECKING
 
 from laila.errors import DeadlineExceeded, PeerLost
+from laila.net.transport.multiplexer import Multiplexer
 from laila.net.transport.spooling import BodyReader
 from laila.net.wire.frames import FrameKind
 from laila.net.wire.messages import pack_error
-
-if TYPE_CHECKING:
-    from laila.net.transport.multiplexer import Multiplexer
 
 
 class ProgressWatch:
     """When the calls and bodies of a link last advanced. Times are monotonic seconds."""
 
-    __slots__ = (
-        "_checked_at",
-        "_link",
-        "_receiving_since",
-        "_renewed",
-        "_sending_since",
-        "progressed_at",
-        "receipts",
-    )
+    __slots__ = ("_checked_at", "_link", "_receiving_since", "_renewed", "_sending_since")
 
     def __init__(self, link: Multiplexer) -> None:
         # In a cycle, a closed link would keep its buffers until the next garbage collection.
         self._link: Multiplexer = weakref.proxy(link)
         self._checked_at = time.monotonic()
-        self.progressed_at = self._checked_at
-        """When any call last made progress."""
         self._renewed: dict[int, float] = {}
         """When each call that has made progress last did so, by request id."""
         self._receiving_since = self._checked_at, 0
         """Since when the session has received the same number of bytes of bodies, and that number."""
         self._sending_since = self._checked_at, 0
         """Since when large answers have been waiting without a chunk being sent, and the number of chunks."""
-        self.receipts = 0
-        """How many times the other side has reported that it receives this side's bytes, or works on a large call."""
 
     def reported(self, request_id: int) -> None:
         """Handle a progress report of the other side. The id 0 stands for the bytes of the link as a whole."""
         link = self._link
         if not request_id or getattr(link.pending_call(request_id), "large", False):
-            self.receipts += 1
+            link.receipts += 1
         self._renew(request_id, time.monotonic())
         if (FrameKind.REPLY_BODY, request_id) in link.session.receiving:  # it waits for a disk
             self._receiving_since = time.monotonic(), link.session.body_bytes_in
@@ -128,7 +113,7 @@ class ProgressWatch:
             elif age > now - since:
                 waits = True
                 if age < delay:  # it may not even have arrived yet
-                    self.progressed_at = now
+                    link.progressed_at = now
                     call.progressed(now)
         if waits and link.round_trips.sent_at is None:
             link.ping(now)  # its round trip tells whether the network is slow, or the peer
@@ -161,5 +146,5 @@ class ProgressWatch:
         """Record that a call has made progress, which restarts its timeout."""
         if (call := self._link.pending_call(request_id)) is not None:
             self._renewed[request_id] = now
-            self.progressed_at = now
+            self._link.progressed_at = now
             call.progressed(now)
