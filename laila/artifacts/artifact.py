@@ -6,44 +6,40 @@ byte. Saving with another key verifies everything and signs it all again, becaus
 The public MAIF library has two versions of its simple interface: the one in its documentation, and the one in its
 `maif_api` module. The methods here accept the arguments of both; *Coming from MAIF* in the docs lists the differences.
 
-The properties that only describe the file are in the base class `SavedFile`. Adding, encrypting and saving all use the
-same state, so they stay together: an owned list of items would need a second, forwarding copy of every method.
-
-`anonymize=True` is refused. Patterns find numbers, but not names, and partly masked text looks safe.
+The `add_` methods, which turn values into blocks, are in the base class `AddsItems`, and the properties that only
+describe the file in `SavedFile`. Encrypting, reading and saving all use the unsaved blocks, so they stay together.
 """
 
 from __future__ import annotations
 
-import functools
-import io
 import math
 import os
 import time
-import uuid
 import warnings
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import replace
-from numbers import Real
-from pathlib import Path
 from types import EllipsisType
 from typing import Any, Self
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
-from laila.artifacts import contents, layout, provenance
-from laila.artifacts.contents import Metadata, PendingBlock, Title
-from laila.artifacts.embeddings import embedding_data
-from laila.artifacts.encryption import CIPHER, PRIVATE, ItemKey, check_bool, key_id_of
+from laila.artifacts import layout, provenance
 from laila.artifacts.file_writer import FileIdentity, FileOutput, FileWriter, Saved, excerpt
 from laila.artifacts.input_buffer import READ_UP_TO, InputBuffer
+from laila.artifacts.items import contents
+from laila.artifacts.items.adding import AddsItems
+from laila.artifacts.items.contents import PendingBlock
+from laila.artifacts.items.encryption import CIPHER, PRIVATE, ItemKey, check_bool, key_id_of
+from laila.artifacts.keyword_aliases import keyword_aliases
 from laila.artifacts.layout import Version
 from laila.artifacts.reading import ParsedFile, read
 from laila.artifacts.saved_file import SavedFile
 from laila.artifacts.signing import Signer, ascii_agent_id, check_agent_id, default_signer
 from laila.artifacts.trust import TrustSet
 from laila.artifacts.verification import UNSIGNED, Finding, Verification, raise_for, untrusted
-from laila.errors import ArtifactError, BadValue, UnsupportedType
+from laila.errors import ArtifactError, BadValue
 from laila.system.files.paths import file_path
 from laila.trust.identity import Identity
 from laila.trust.secret import check_secret
@@ -52,29 +48,11 @@ Key = Signer | Identity | Ed25519PrivateKey
 DEFAULT_AGENT = "default-agent"
 
 
-def keyword_aliases[T, **P](**aliases: str) -> Callable[[Callable[P, T]], Callable[P, T]]:
-    """Let a function accept keyword arguments under other names too, given as `alias="parameter"`."""
-
-    def decorate(function: Callable[P, T]) -> Callable[P, T]:
-        @functools.wraps(function)
-        def call(*args: P.args, **kwargs: P.kwargs) -> T:
-            for alias in aliases:
-                if alias in kwargs:
-                    if aliases[alias] in kwargs:
-                        raise BadValue(f"{alias}= is an alias for {aliases[alias]}=; pass only one of them")
-                    kwargs[aliases[alias]] = kwargs.pop(alias)
-            return function(*args, **kwargs)
-
-        return call
-
-    return decorate
-
-
 class UnsignedWarning(UserWarning):
     """Issued when an artifact is saved with `sign=False`, so that neither author nor content can be proved."""
 
 
-class Artifact(SavedFile):
+class Artifact(AddsItems, SavedFile):
     """A signed file of text, JSON, Python values, binary data and embeddings, with a record of who added what.
 
     The constructor creates an empty artifact. Use `Artifact.load` to open an existing one. Any number of threads may
@@ -252,209 +230,6 @@ class Artifact(SavedFile):
 
     # ---- adding ----
 
-    @keyword_aliases(content="text")
-    def add_text(
-        self,
-        text: str,
-        title: Title = None,
-        metadata: Metadata = None,
-        *,
-        encrypt: bool | None = None,
-        anonymize: bool = False,
-    ) -> str:
-        """Add a text item. Like every `add_` method, this takes effect in the file at the next save.
-
-        Args:
-            text: The string to store.
-            title: A title, stored in the metadata. A mapping in this position is taken as `metadata`.
-            metadata: A JSON-serializable mapping with string keys, at most 1 MiB.
-            encrypt: Whether to encrypt the item, including its title and metadata. Defaults to True in a private
-                artifact and after `unlock`.
-            anonymize: Exists in the public MAIF library. Passing True raises BadValue.
-
-        Returns:
-            The id of the new item, as 32 hex digits.
-
-        Raises:
-            UnsupportedType: An argument has the wrong type.
-            BadValue: The text or the metadata cannot be stored.
-            Denied: The item must be encrypted, but the artifact uses a different key.
-        """
-        if anonymize:
-            raise BadValue(
-                "anonymize=True is not supported: patterns miss names and addresses, and the text would only look "
-                "anonymous; remove personal data before add_text, or hide the whole text with encrypt=True"
-            )
-        data = InputBuffer(contents.text_data(text))
-        return self._add(b"TEXT", data, contents.metadata_of(title, metadata), encrypt)
-
-    def add_json(
-        self, value: Any, title: Title = None, metadata: Metadata = None, *, encrypt: bool | None = None
-    ) -> str:
-        """Add a JSON-serializable value, which `get_content_list` returns as `content`. Otherwise like `add_text`."""
-        raw = contents.metadata_of(title, metadata, **{contents.CONTENT_TYPE: contents.JSON})
-        return self._add(b"TEXT", InputBuffer(contents.json_data(value)), raw, encrypt)
-
-    def add_value(
-        self, value: Any, title: Title = None, metadata: Metadata = None, *, encrypt: bool | None = None
-    ) -> str:
-        """Add a snapshot of any value that an entry can hold, such as a tensor or a table. Otherwise like `add_text`.
-
-        `values` and `get_content_list` return it with its type. Other MAIF programs see a binary block.
-
-        Example:
-            >>> from laila.artifacts import Artifact
-            >>> artifact = Artifact("trainer")
-            >>> item_id = artifact.add_value({"shape": (2, 3), "seen": {7}}, title="State")
-            >>> Artifact.from_bytes(artifact.to_bytes()).values
-            [{'shape': (2, 3), 'seen': {7}}]
-
-        Raises:
-            UnsupportedType: The value contains a type that cannot be encoded; see `laila.register`.
-            LimitExceeded: The value is too large or too deeply nested for the codec.
-            BadValue: The encoded value has 4 GiB or more.
-        """
-        fields = {contents.CONTENT_TYPE: contents.VALUE, contents.VALUE_TYPE: type(value).__name__}
-        raw = contents.metadata_of(title, metadata, **fields)
-        return self._add(b"BINA", InputBuffer(contents.value_data(value)), raw, encrypt)
-
-    @keyword_aliases(name="title")
-    def add_binary(
-        self, data: Any, title: Title = None, metadata: Metadata = None, *, encrypt: bool | None = None
-    ) -> str:
-        """Add binary data of less than 4 GiB. Otherwise like `add_text`.
-
-        `data` is a buffer, which is copied unless it is `bytes`, or the `Path` of a file, which must not change until
-        the artifact is saved. Raises OSError if that file cannot be read.
-        """
-        return self._add(b"BINA", contents.binary_data(data), contents.metadata_of(title, metadata), encrypt)
-
-    @keyword_aliases(path="data", image_path="data")
-    def add_image(
-        self,
-        data: Any,
-        title: Title = None,
-        metadata: Metadata = None,
-        *,
-        extract_metadata: bool = False,
-        encrypt: bool | None = None,
-    ) -> str:
-        """Add an encoded image, given as bytes or as a path (a string or a `Path`). Otherwise like `add_binary`.
-
-        The name of the file is stored in the metadata as `filename`. With `extract_metadata=True`, Pillow also supplies
-        `format`, `mime_type`, `width` and `height`. That raises BadConfig if Pillow is not installed, and BadValue if
-        it cannot read the image.
-        """
-        return self._add_media(
-            b"IMAG", data, contents.merge_title(title, metadata), extract_metadata, encrypt
-        )
-
-    @keyword_aliases(path="data", video_path="data")
-    def add_video(
-        self,
-        data: Any,
-        title: Title = None,
-        metadata: Metadata = None,
-        *,
-        extract_metadata: bool = False,
-        encrypt: bool | None = None,
-    ) -> str:
-        """Add an encoded video, like `add_image`. PyAV extracts `codec`, `width`, `height` and `duration` (seconds)."""
-        return self._add_media(
-            b"VIDE", data, contents.merge_title(title, metadata), extract_metadata, encrypt
-        )
-
-    def _add_media(
-        self, kind: bytes, data: Any, labels: dict[str, Any], extract: bool, encrypt: bool | None
-    ) -> str:
-        file = Path(data) if isinstance(data, str | os.PathLike) else None
-        source = contents.binary_data(data if file is None else file)
-        fields = {} if file is None else {"filename": file.name}
-        if extract:
-            from laila.artifacts.media import describe  # few programs need it
-
-            with io.BytesIO(source.view(0, source.size)) if file is None else file.open("rb") as opened:
-                fields |= describe(opened, video=kind == b"VIDE")
-        return self._add(kind, source, contents.metadata_of(None, fields | labels), encrypt)
-
-    @keyword_aliases(embeddings="vectors")
-    def add_embeddings(
-        self,
-        vectors: Any,
-        title: Title = None,
-        metadata: Metadata = None,
-        *,
-        model_name: str | None = None,
-        compress: bool = False,
-        encrypt: bool | None = None,
-    ) -> str:
-        """Add vectors, stored as float32. Otherwise like `add_text`.
-
-        Args:
-            vectors: Lists of numbers, an array or a tensor, of shape (rows, dimensions).
-            model_name: Stored in the metadata as `model`.
-            compress: Compress the vectors losslessly if that saves space. Other MAIF programs then see a binary block.
-        """
-        data, rows, dimensions = embedding_data(vectors)
-        fields = {"count": rows, "dimensions": dimensions, "dtype": "float32", "byte_order": "little"}
-        if model_name is not None:
-            fields["model"] = model_name
-        kind = b"EMBD"
-        if compress and (smaller := contents.compressed(data)) is not None:
-            kind = b"BINA"
-            data = smaller
-            fields[contents.CONTENT_TYPE] = contents.COMPRESSED
-        return self._add(kind, InputBuffer(data), contents.metadata_of(title, metadata, **fields), encrypt)
-
-    def add_multimodal(
-        self,
-        content: Mapping[str, Any],
-        title: Title = None,
-        metadata: Metadata = None,
-        *,
-        use_acam: bool = False,
-        encrypt: bool | None = None,
-    ) -> str:
-        """Add several kinds of content atomically, and return the id of the first item.
-
-        The keys `text`, `image_path`, `video_path` and `embeddings` (one vector, or several) of `content` each become
-        an item, and all other keys together become one JSON item. Every item gets `title`, `metadata`, the mapping
-        under the key `metadata`, and a common random id as `multimodal`. Passing `use_acam=True` raises BadValue.
-        """
-        if use_acam:
-            raise BadValue(
-                "use_acam=True is not supported: laila has no model that computes attention between the parts; omit "
-                "it, and pass the vectors of your own model under the key 'embeddings'"
-            )
-        if not isinstance(content, Mapping):
-            raise UnsupportedType(
-                f"add_multimodal takes a mapping such as {{'text': …}}, not {type(content).__name__}"
-            )
-        rest = dict(content)
-        shared = contents.merge_title(title, metadata) | contents.merge_title(
-            None, rest.pop("metadata", None)
-        )
-        shared["multimodal"] = uuid.uuid4().hex
-        if _is_vector(rest.get("embeddings")):
-            rest["embeddings"] = [rest["embeddings"]]
-        kinds: dict[str, Callable[..., str]] = {
-            "text": self.add_text,
-            "image_path": self.add_image,
-            "video_path": self.add_video,
-            "embeddings": self.add_embeddings,
-        }
-        parts = [(add, rest.pop(key)) for key, add in kinds.items() if rest.get(key) is not None]
-        if rest or not parts:
-            parts.append((self.add_json, rest))
-        with self._lock:
-            before = len(self._drafts)
-            try:
-                ids = [add(value, shared, encrypt=encrypt) for add, value in parts]
-            except BaseException:
-                del self._drafts[before:]
-                raise
-        return ids[0]
-
     def _add(self, kind: bytes, data: InputBuffer, metadata: bytes, encrypt: bool | None = None) -> str:
         contents.check_size(data.size)  # a view reads the whole file
         view: Any = data.view(0, data.size)
@@ -467,6 +242,16 @@ class Artifact(SavedFile):
         with self._lock:
             self._drafts.append(draft)
         return draft.block_id.hex()
+
+    @contextmanager
+    def _all_or_nothing(self) -> Iterator[None]:
+        with self._lock:
+            before = len(self._drafts)
+            try:
+                yield
+            except BaseException:
+                del self._drafts[before:]
+                raise
 
     # ---- encryption ----
 
@@ -598,7 +383,7 @@ class Artifact(SavedFile):
         Ranking uses BM25, which compares words, not meanings. Every call reads all items, and raises the same errors as
         `get_content_list`.
         """
-        from laila.artifacts.search import ranked  # compiles patterns that few programs need
+        from laila.artifacts.items.search import ranked  # compiles patterns that few programs need
 
         return [
             contents.decoded(contents.expanded(item)) for item in ranked(self._stored_items(), query, top_k)
@@ -936,9 +721,3 @@ class Artifact(SavedFile):
 
 def _marks_private(block: PendingBlock) -> bool:
     return block.kind == b"META" and block.metadata == PRIVATE
-
-
-def _is_vector(value: Any) -> bool:
-    if isinstance(value, list | tuple):
-        return bool(value) and isinstance(value[0], Real)
-    return getattr(value, "ndim", None) == 1

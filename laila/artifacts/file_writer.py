@@ -26,8 +26,8 @@ from typing import Any
 
 from laila.artifacts import layout
 from laila.artifacts.canonical import MAX_ALL_METADATA, MerkleTree, content_hash
-from laila.artifacts.contents import PendingBlock, check_size, metadata_of, new_id, now_us, text_data
 from laila.artifacts.input_buffer import READ_UP_TO, InputBuffer
+from laila.artifacts.items.contents import PendingBlock, check_size, metadata_of, new_id, now_us, text_data
 from laila.artifacts.layout import FILE_HEADER, FOOTER, NO_HASH, NO_SIGNATURE, Block, FileHeader, Version
 from laila.artifacts.provenance import Chain, finalizes, parse, sign_again
 from laila.artifacts.reading import MAX_PROVENANCE, SECURITY_CERTIFICATE, ParsedFile, certificate_of, read

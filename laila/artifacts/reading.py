@@ -13,8 +13,8 @@ from typing import Any, NoReturn
 
 from laila.artifacts import layout
 from laila.artifacts.canonical import MAX_ALL_METADATA, MerkleTree, load_object
-from laila.artifacts.contents import PendingBlock
 from laila.artifacts.input_buffer import InputBuffer
+from laila.artifacts.items.contents import PendingBlock
 from laila.artifacts.layout import BLOCK_HEADER, FILE_HEADER, FOOTER, INDEX_ENTRY, Block, FileHeader, Version
 from laila.errors import ArtifactCorrupt, ArtifactError, NotAnArtifact
 

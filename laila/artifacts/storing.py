@@ -7,9 +7,9 @@ from __future__ import annotations
 
 from typing import Any
 
-from laila.artifacts import contents
 from laila.artifacts.artifact import Artifact
 from laila.artifacts.input_buffer import InputBuffer
+from laila.artifacts.items import contents
 from laila.artifacts.trust import TrustSet
 from laila.errors import BadValue
 

@@ -12,7 +12,8 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
 from laila import SharedArtifactStore
-from laila.artifacts import Artifact, create_maif, default_identity, encryption, load_maif
+from laila.artifacts import Artifact, create_maif, default_identity, load_maif
+from laila.artifacts.items import encryption
 from laila.cli.main import main
 from laila.errors import ArtifactCorrupt, BadConfig, BadValue, Denied, WeakSecret
 from laila.system.files.mounts import Mount
@@ -201,7 +202,7 @@ def test_nothing_is_encrypted_with_a_key_that_ends_with_its_container(fstype, po
     with tempfile.TemporaryDirectory(dir="/tmp") as state:
         monkeypatch.setenv("LAILA_STATE_DIR", state)
         mount = Mount(fstype, "source", (), "0:1", point=point)
-        monkeypatch.setattr("laila.artifacts.encryption.mount_of", lambda path: mount)
+        monkeypatch.setattr("laila.artifacts.items.encryption.mount_of", lambda path: mount)
         with pytest.raises(BadConfig, match="the key would be lost"):
             create_maif("clinic").add_text("private", encrypt=True)
         with_secret = create_maif("clinic", secret=new_secret())

@@ -11,9 +11,9 @@ from unittest import mock
 import pytest
 
 from laila.artifacts import Artifact, Signer, TrustSet, Version, layout, verification, verified_prefix
-from laila.artifacts.contents import PendingBlock
 from laila.artifacts.file_writer import FileWriter
 from laila.artifacts.input_buffer import InputBuffer
+from laila.artifacts.items.contents import PendingBlock
 from laila.artifacts.reading import read
 from laila.artifacts.verification import Verification
 from laila.artifacts.verified_prefix import MIN_VERSIONS, PrefixCache

@@ -13,8 +13,8 @@ from typing import Any
 import pytest
 
 from laila import maif
-from laila.artifacts import contents
 from laila.artifacts.input_buffer import InputBuffer
+from laila.artifacts.items import contents
 from laila.errors import ArtifactCorrupt, BadConfig, BadValue, UnsupportedType
 from laila.maif import (
     MAIF,

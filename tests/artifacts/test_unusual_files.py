@@ -14,9 +14,10 @@ from typing import Any
 
 import pytest
 
-from laila.artifacts import contents, create_maif, layout, load_maif
+from laila.artifacts import create_maif, layout, load_maif
 from laila.artifacts.artifact import Artifact
 from laila.artifacts.file_writer import FileIdentity
+from laila.artifacts.items import contents
 from laila.cli.main import main
 from laila.errors import BadValue
 

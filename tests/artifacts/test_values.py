@@ -11,7 +11,7 @@ import pytest
 
 import laila
 from laila.artifacts import Artifact
-from laila.artifacts.contents import CONTENT_TYPE, VALUE
+from laila.artifacts.items.contents import CONTENT_TYPE, VALUE
 from laila.cli.main import main
 from laila.errors import Corrupt, Denied, UnsupportedType
 

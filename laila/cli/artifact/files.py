@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from laila.artifacts import Artifact, Finding, TrustSet, load_maif, storing
-from laila.artifacts.contents import VALUE_TYPE
+from laila.artifacts.items.contents import VALUE_TYPE
 from laila.cli.command import Command, command, option, trust_options
 from laila.cli.identity import optional_secret
 from laila.cli.output import print_result, trust_set, when

@@ -16,7 +16,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from laila.artifacts.canonical import MAX_METADATA, canonical, parse_metadata
-from laila.artifacts.contents import PendingBlock
+from laila.artifacts.items.contents import PendingBlock
 from laila.artifacts.signing import default_identity
 from laila.errors import ArtifactCorrupt, BadConfig, BadValue, Denied, UnsupportedType
 from laila.system.files.mounts import mount_of
