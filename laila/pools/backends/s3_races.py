@@ -1,4 +1,4 @@
-"""Makes the requests of a boto3 client overlap, to find servers that check a condition and write in two steps.
+"""Makes the requests of a botocore client overlap, to find servers that check a condition and write in two steps.
 
 Threads that merely start together overlap only by luck. So a request is held back in the middle: its headers are out,
 the server has asked for the body (`Expect: 100-continue`), and the body waits for the other side of the race. A server
@@ -10,9 +10,10 @@ from __future__ import annotations
 import contextlib
 import io
 import operator
+import queue
 import threading
 from collections.abc import Callable, Iterator, Sequence
-from queue import Empty, SimpleQueue
+from contextvars import ContextVar
 from typing import Any
 
 from laila.errors import LailaError
@@ -21,10 +22,12 @@ from laila.system.runtime.concurrency import in_parallel
 Request = Callable[[], bool]
 """Makes a change, and returns False if its condition failed."""
 
+_Pause = Callable[[], object]
 _OPERATIONS = ("PutObject", "CompleteMultipartUpload", "DeleteObject")
 _START_TIMEOUT = 10.0
 _THREAD = "laila-s3-race"
-_racer = threading.local()
+_pauses: ContextVar[tuple[_Pause, _Pause] | None] = ContextVar("pauses", default=None)
+"""Not a `threading.local`, which all greenlets would share if gevent patches after this import."""
 
 
 def allow_races(client: Any) -> None:
@@ -40,7 +43,9 @@ def has_one_winner(requests: Sequence[Request], patience: float, clean_up: Calla
     winner counts as lost, and `clean_up` then runs in the background, after that answer.
     """
     ready = threading.Barrier(len(requests))
-    outcomes = SimpleQueue[bool | Exception]()
+    outcomes: queue.SimpleQueue[bool | Exception] = (
+        queue.SimpleQueue()
+    )  # looked up now, since gevent replaces it
     unanswered = len(requests)
 
     def meet(timeout: float) -> None:
@@ -66,7 +71,7 @@ def has_one_winner(requests: Sequence[Request], patience: float, clean_up: Calla
     for request in requests:
         threading.Thread(target=run, args=(request,), name=_THREAD, daemon=True).start()
     answers: list[bool | Exception] = []
-    with contextlib.suppress(Empty):
+    with contextlib.suppress(queue.Empty):
         while unanswered:
             answers.append(outcomes.get(timeout=patience if True in answers else None))
             unanswered -= 1
@@ -109,16 +114,13 @@ def survives_overtaking(upload: Request, change: Callable[[], object], patience:
 
 
 @contextlib.contextmanager
-def _held(before_headers: Callable[[], object], before_body: Callable[[], object]) -> Iterator[None]:
-    _racer.pauses = before_headers, before_body
-    try:
+def _held(before_headers: _Pause, before_body: _Pause) -> Iterator[None]:
+    with _pauses.set((before_headers, before_body)):
         yield
-    finally:
-        _racer.pauses = None
 
 
 def _hold_back(request: Any, **_: object) -> None:
-    if pauses := getattr(_racer, "pauses", None):
+    if pauses := _pauses.get():
         before_headers, before_body = pauses
         before_headers()
         if hasattr(request.body, "read"):
@@ -130,7 +132,7 @@ def _hold_back(request: Any, **_: object) -> None:
 
 
 class _LateBody(io.BytesIO):
-    def __init__(self, data: bytes, pause: Callable[[], object]) -> None:
+    def __init__(self, data: bytes, pause: _Pause) -> None:
         super().__init__(data)
         self._pause = pause
 
