@@ -48,6 +48,8 @@ gc.set_threshold(20_000)
 
 # The suite runs a hundred trials, many of them in other processes. Tests of the settling time choose their own.
 os.environ.setdefault("LAILA_LAB_SETTLE", "0.5")
+# On a busy machine any call may be slow, and many tests require that a program writes nothing to stderr.
+os.environ.setdefault("LAILA_SLOW_CALL", "1h")
 # Its image would need a registry, and the tests remove their containers themselves.
 os.environ.setdefault("TESTCONTAINERS_RYUK_DISABLED", "true")
 if kubeconfig := os.environ.get("LAILA_TEST_KUBECONFIG"):

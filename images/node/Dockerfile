@@ -42,8 +42,8 @@ RUN --mount=type=secret,id=pip_conf,target=/etc/pip.conf --mount=type=secret,id=
       echo "pip cannot download laila's requirements; set PIP_INDEX_URL to an index that containers can reach" >&2; exit 1; \
     fi
 # numpy is included for lab clients that check arrays next to the node; its tests, headers and type stubs are removed.
-# psycopg and boto3 are included for stateless nodes, and boto3 also for backups; of its 400 services, only S3 and those
-# that issue credentials are kept. Of apsw, the tests and SQLite's optional programs are removed.
+# psycopg and botocore are included for stateless nodes, and botocore also for backups; of its 400 services, only S3 and
+# those that issue credentials are kept. Of apsw, the tests and SQLite's optional programs are removed.
 # Compile bytecode now: a read-only root cannot cache it, so every start and health check would compile it again.
 RUN /pip/bin/pip --python /opt/laila/bin/python install --no-index --no-compile --find-links /wheels -r /requirements.txt && \
     for numpy in /opt/laila/lib/python3*/site-packages/numpy; do \
@@ -58,7 +58,7 @@ RUN /pip/bin/pip --python /opt/laila/bin/python install --no-index --no-compile 
     done && \
     rm -f /opt/laila/bin/jp.py /opt/laila/bin/f2py /opt/laila/bin/numpy-config && \
     /opt/laila/bin/python -m compileall -q -j 0 --invalidation-mode unchecked-hash /opt/laila/lib && \
-    /opt/laila/bin/python -c "import apsw, blake3, boto3, cryptography.x509, msgpack, msgspec, numpy, prometheus_client, psycopg" && \
+    /opt/laila/bin/python -c "import apsw, blake3, botocore, cryptography.x509, msgpack, msgspec, numpy, prometheus_client, psycopg" && \
     python3 -c "$SETTLE" /opt/laila
 
 FROM packages AS laila

@@ -71,7 +71,7 @@ def run(nodes: Nodes, replicas: str, *words: str, code: int = 0, stdin: bytes = 
         "LAILA_SECRET_FILE": str(nodes.secret_file),
         "LAILA_STATE_DIR": str(nodes.folder / os.urandom(4).hex()),
     }
-    program, imports = (WITH_SMALL_PARTS, ["boto3"]) if words[1].startswith("s3:") else (LAILA, [])
+    program, imports = (WITH_SMALL_PARTS, ["botocore.session"]) if words[1].startswith("s3:") else (LAILA, [])
     done = forked.run(
         [*program, "backup", *words], env=environment(env), stdin=stdin, timeout=60, imports=imports
     )

@@ -102,7 +102,7 @@ def store(shell: Shell, request: pytest.FixtureRequest) -> Iterator[str]:
         ) as server:
             yield server.url
     elif kind == "s3":
-        shell.imports = "boto3"
+        shell.imports = "botocore.session"
         yield shared_server().url.replace("some/prefix", shell.folder.name)
     elif kind == "nodes":
         yield address_of(start(configure(shell.nodes, 2, initial=2)))

@@ -8,6 +8,7 @@ import subprocess
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, suppress
 from itertools import islice
 
 import psutil
@@ -31,12 +32,20 @@ from tests.support.waiting import wait_until
 pytestmark = pytest.mark.real
 
 
+@contextmanager
 def start_program(store, text, tmp_path):
     (tmp_path / "secret").touch(0o600)
     (tmp_path / "secret").write_text(store.secret)
     variables = {"LAILA_STORE": store.address, "LAILA_SECRET_FILE": str(tmp_path / "secret")}
     pipes = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
-    return subprocess.Popen([sys.executable, "-c", text], env=os.environ | variables, text=True, **pipes)
+    argv = [sys.executable, "-c", text]
+    with subprocess.Popen(argv, env=os.environ | variables, text=True, process_group=0, **pipes) as program:
+        try:
+            yield program
+        except BaseException:  # or the test would wait for ever for a program that hangs
+            with suppress(ProcessLookupError):
+                os.killpg(program.pid, signal.SIGKILL)
+            raise
 
 
 def test_the_threads_of_a_process_update_without_conflicts(store, monkeypatch):
@@ -314,7 +323,7 @@ def test_a_child_that_patches_threads_after_its_fork_can_lock_and_wait(store, tm
     """A worker of `gunicorn -k gevent --preload` does that."""
     pytest.importorskip("gevent")
     if store.address.startswith("s3:") and before != "pass":
-        pytest.skip("boto3 cannot be imported before the patch")
+        pytest.skip("botocore cannot be imported before the patch")
     text = f"""
 import os, warnings, laila
 warnings.simplefilter("ignore")

@@ -1,4 +1,4 @@
-"""Entries in an S3 bucket or a compatible server, through boto3, with one object per entry.
+"""Entries in an S3 bucket or a compatible server, through botocore, with one object per entry.
 
 Strategy: an object contains the bytes of an entry's file (record_format.py) under that file's name, and a digest in its
 metadata. S3 replaces whole objects. `swap` compares the digest, and then puts on the condition that the ETag is still
@@ -15,8 +15,8 @@ Rules
   replaced with a *tombstone* of one byte, which counts as no record.
 - An object's name has at most 255 bytes after the pool's prefix; a longer key is named by its hash.
 
-S3 pools do not report themselves as durable, not even at AWS. The API does not show whether a server syncs, and boto3
-can take another endpoint from the environment.
+S3 pools do not report themselves as durable, not even at AWS. The API does not show whether a server syncs, and
+botocore can take another endpoint from the environment.
 """
 
 from __future__ import annotations
@@ -166,8 +166,8 @@ class S3Pool(Pool):
 
     Args:
         url: `s3://[key:secret@]bucket[/prefix]`. Its query may contain `endpoint` (for servers other than AWS),
-            `region`, `profile`, `pool` and `timeout`; arguments take precedence over the last two. Without a key, boto3
-            looks for one as usual: in the environment, in `~/.aws`, and in the machine's role.
+            `region`, `profile`, `pool` and `timeout`; arguments take precedence over the last two. Without a key,
+            botocore looks for one as usual: in the environment, in `~/.aws`, and in the machine's role.
         nickname: The name under which `laila.memory.extend` registers the pool by default.
         login: The access key and its secret, if the address has none.
         pool: The pool's name, which is part of its object names. The default is "laila".
@@ -179,7 +179,7 @@ class S3Pool(Pool):
         endpoint_url: The address of a server other than AWS, together with `bucket_name`.
 
     Raises:
-        BadConfig: The address or an option is invalid, or boto3 is not installed.
+        BadConfig: The address or an option is invalid, or botocore is not installed.
     """
 
     capabilities: ClassVar[PoolCapabilities] = PoolCapabilities(durable=False, blocking=True, shared=True)
@@ -215,7 +215,7 @@ class S3Pool(Pool):
             login = (access_key_id, secret_access_key)
         if url is None:
             url = f"s3://{bucket_name}?{urlencode(query)}"
-        require_library("an s3 pool", "boto3", "s3")
+        require_library("an s3 pool", "botocore", "s3")
         super().__init__(S3Backend(ServerOptions.parse(url, login, pool, timeout, OPTIONS)), nickname)
         self.opener = functools.partial(S3Pool, url, login=login, pool=pool, timeout=timeout)
         self.name = self.backend.name
@@ -813,7 +813,7 @@ class S3Backend(ServerBackend, BatchRemoving, DatedListing, Searchable, Surveyed
                             and self._delete(name, {"IfMatch": form.format(tag)})
                             and self._deletes_atomically(form)
                         )
-                    except StorageError:  # the server, or an old boto3, does not know the header
+                    except StorageError:  # the server, or an old botocore, does not know the header
                         self._conditional_deletes = False
                     self._client().delete_object(Bucket=self.bucket, Key=name)
             return self._conditional_deletes
@@ -831,7 +831,7 @@ class S3Backend(ServerBackend, BatchRemoving, DatedListing, Searchable, Surveyed
     # -- the server --------------------------------------------------------------------------------------
 
     def _server_time(self) -> float:
-        from email.utils import mktime_tz, parsedate_tz  # boto3 has loaded it by now
+        from email.utils import mktime_tz, parsedate_tz  # botocore has loaded it by now
 
         with self._translate_errors("read"):
             answer = self._client().list_objects_v2(Bucket=self.bucket, Prefix=self._prefix, MaxKeys=1)
@@ -875,7 +875,7 @@ class S3Backend(ServerBackend, BatchRemoving, DatedListing, Searchable, Surveyed
             return self._each(run, range(len(items)))
 
     def _client(self, *, once: bool = False) -> Any:
-        """Return a boto3 client; with `once`, one that repeats only a request that was refused."""
+        """Return a botocore client; with `once`, one that repeats only a request that was refused."""
         with self._client_lock:
             require_open(self)
             if once not in self._clients:
@@ -946,7 +946,7 @@ def server_of(options: Mapping[str, str], login: tuple[str, str] | None, bucket:
 
 
 def _place_options(options: Mapping[str, str]) -> dict[str, str | None]:
-    """Return the option that chooses the server, wherever boto3 takes it from. A profile may have an endpoint."""
+    """Return the option that chooses the server, wherever botocore takes it from. A profile may have an endpoint."""
     variables = os.environ
     endpoint = (
         options.get("endpoint") or variables.get("AWS_ENDPOINT_URL_S3") or variables.get("AWS_ENDPOINT_URL")

@@ -1,5 +1,6 @@
-"""Creates boto3 clients, and decides which of their requests are sent again.
+"""Creates botocore clients, and decides which of their requests are sent again.
 
+boto3 would add nothing that laila needs, and it cannot be imported once the program's main thread has returned.
 botocore's own retries are switched off, because they take their pauses from the program's global `random`.
 
 Over HTTPS, botocore would put a checksum into a trailer of each upload, which Google Cloud Storage and others refuse.
@@ -33,16 +34,16 @@ def _model_loader(data_path: str | None) -> Any:
 
 
 def new_client(options: Mapping[str, str], login: tuple[str, str] | None, timeout: float, tries: int) -> Any:
-    """Return a boto3 client for the `OPTIONS` of an address. Raises BotoCoreError and ValueError."""
+    """Return a botocore client for the `OPTIONS` of an address. Raises BotoCoreError and ValueError."""
     from botocore.config import Config
 
     session = _new_session(options, login)
     endpoint = options.get("endpoint")
-    client = session.client(
+    client = session.create_client(
         "s3",
         endpoint_url=endpoint,
         # the usual region of servers other than AWS
-        region_name="us-east-1" if endpoint and session.region_name is None else None,
+        region_name="us-east-1" if endpoint and session.get_config_variable("region") is None else None,
         config=Config(
             connect_timeout=timeout,
             read_timeout=timeout,
@@ -67,15 +68,15 @@ def new_client(options: Mapping[str, str], login: tuple[str, str] | None, timeou
 
 
 def _new_session(options: Mapping[str, str], login: tuple[str, str] | None) -> Any:
-    import boto3
     from botocore.session import get_session
 
-    keys = dict(zip(("aws_access_key_id", "aws_secret_access_key"), login or (), strict=False))
-    core = get_session()
-    session = boto3.session.Session(
-        **keys, region_name=options.get("region"), profile_name=options.get("profile"), botocore_session=core
-    )
-    core.register_component("data_loader", _model_loader(core.get_config_variable("data_path")))
+    session = get_session()
+    for name in ("profile", "region"):
+        if name in options:
+            session.set_config_variable(name, options[name])
+    if login is not None:
+        session.set_credentials(*login)
+    session.register_component("data_loader", _model_loader(session.get_config_variable("data_path")))
     return session
 
 

@@ -40,7 +40,7 @@ class S3Files(Closable):
     """
 
     def __init__(self, url: str) -> None:
-        client_library("an s3:// address", "boto3", "s3")
+        client_library("an s3:// address", "botocore", "s3")
         options, url = split("an S3 address", url, ("timeout", *OPTIONS), {})
         login, self._bucket, path = parse_address(url)
         self.named = path.rpartition("/")[2]
@@ -118,7 +118,7 @@ class S3Files(Closable):
         try:
             with self._reported("read", name), contextlib.closing(answer["Body"]) as body:
                 return bytes(body.read()[:size])
-        except StorageError:  # boto3 repeats a request only until its body begins
+        except StorageError:  # botocore repeats a request only until its body begins
             if tries == 1:
                 raise
         return self._read_range(name, at, size, tries - 1)

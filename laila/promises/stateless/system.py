@@ -77,7 +77,7 @@ KINDS = {
         write="match=HSET*laila/pool",
         lock="match=lock-0",
     ),
-    "s3": ServerKind("minio", 9000, "minio-server from conda-forge", "boto3", write="call=PUT*"),
+    "s3": ServerKind("minio", 9000, "minio-server from conda-forge", "botocore", write="call=PUT*"),
 }
 
 

@@ -24,7 +24,7 @@ FORKED = (
     "use laila.connect, which survives a fork, or create a laila.Policy() here and call laila.add_peer again"
 )
 
-_IMPORTED_LATE = frozenset({"laila", "boto3", "botocore", "cryptography", "psycopg", "redis"})
+_IMPORTED_LATE = frozenset({"laila", "botocore", "cryptography", "psycopg", "redis"})
 """A fork does not wait for the imports of other packages, which may run for as long as the program."""
 _IMPORT_PATIENCE = 5.0
 _IMPORT_POLL = 0.005

@@ -52,7 +52,7 @@ class TestS3Pool(ServedPoolConformance):
     kind = "s3"
     atomic_batches = False
     server_class = S3Server
-    client = "boto3"
+    client = "botocore"
     extra = "s3"
     keeps = False
     secret = PASSWORD
