@@ -25,7 +25,8 @@ def state(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     directory = tmp_path / "state"
     monkeypatch.setenv("LAILA_STATE_DIR", str(directory))
     monkeypatch.delenv("LAILA_SECRET_FILE", raising=False)
-    monkeypatch.setenv("PYTHONWARNINGS", "error")  # in child processes
+    # For child processes. Some of them fork beside their threads on purpose.
+    monkeypatch.setenv("PYTHONWARNINGS", "error,ignore:This process:DeprecationWarning")
     return directory
 
 

@@ -212,4 +212,4 @@ for module, pattern in LACKING.items():
         delattr(module, name)
 os.__all__[:] = [name for name in os.__all__ if hasattr(os, name)]
 socket.__all__[:] = [name for name in socket.__all__ if hasattr(socket, name)]
-del sys.modules["selectors"]  # `socket` has imported it, and it chose epoll
+os.process_cpu_count = os.cpu_count  # the one of Linux needs sched_getaffinity
