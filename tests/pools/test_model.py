@@ -305,6 +305,7 @@ class Calls(RuleBasedStateMachine):
         """The backend's own retries are below the other faults, so this one is on the wire."""
         subject, first, second = self.subject, self.new(name), self.new(name)
         marker = b"LAILA"  # the beginning of a stored record
+        subject.pool.backend.give_id()  # which a new pool would store first, with the same marker
         mishap = subject.proxy.lose_reply(marker, pause=True)
         call = self.memory.memorize(self.entries[first])
         assert mishap.answered.wait(60)
@@ -443,6 +444,13 @@ def test_a_pool_follows_the_model(
     )
     with opened(kind, tmp_path) as subject:
         run_state_machine_as_test(lambda: Calls(subject), settings=effort)
+
+
+@pytest.mark.real
+def test_the_reply_to_the_first_write_of_a_pool_may_be_lost(tmp_path: Path) -> None:
+    with opened("redis", tmp_path) as subject:
+        Calls(subject).lose_a_reply_while_another_program_writes("a")
+        assert subject.memory.remember("a").data == 1
 
 
 def test_a_call_that_is_refused_after_its_first_change_says_that_it_may_have_run(tmp_path: Path) -> None:
