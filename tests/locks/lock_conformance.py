@@ -427,7 +427,7 @@ class LockConformance:
         try:
             for each in lockers:
                 each.send("hammer", "a", turns, 0.001, share)
-            return [interval for each in lockers for interval in each.answer(60)]
+            return [interval for each in lockers for interval in each.answer(max(60, 10 * turns))]
         finally:
             for each in lockers:
                 each.__exit__()

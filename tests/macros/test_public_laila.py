@@ -21,6 +21,7 @@ ROOT = Path(__file__).parents[2]
 @pytest.mark.real
 @pytest.mark.thorough
 def test_the_tutorials_run_verbatim_and_the_page_has_their_table() -> None:
+    pytest.importorskip("torch")
     done = subprocess.run(
         [ROOT / "tools/release/notebooks", "--json"], capture_output=True, text=True, check=False
     )
