@@ -53,13 +53,14 @@ def test_what_a_step_asks_of_the_driver_is_recorded(tmp_path: Path, driver: str)
 def test_a_node_that_a_step_has_killed_has_a_gap_in_its_bar(each_browser: Browser, tmp_path: Path) -> None:
     directory = run_step(tmp_path, kill_start_and_stop)
     first, second = lives(directory)["node1"]
-    gap = second["from"] - first["to"]
-    each_browser.open(
-        f"{(directory / 'report.html').as_uri()}#from={first['to'] - gap}&to={second['from'] + gap}"
-    )
+    killed, started = first["to"], second["from"]
+    margin = min(
+        started - killed, killed - first["from"], second["to"] - started
+    )  # the run may end soon after
+    each_browser.open(f"{(directory / 'report.html').as_uri()}#from={killed - margin}&to={started + margin}")
     painted = each_browser.run(
         "const {ctx, xOf, geometry, colours} = timeline.scene;"
-        f"return [{first['to'] - gap / 2}, {first['to'] + gap / 2}, {second['from'] + gap / 2}].map(t => "
+        f"return [{killed - margin / 2}, {(killed + started) / 2}, {started + margin / 2}].map(t => "
         "  '#' + ctx.getImageData(xOf(t), geometry.places[0].life + 4, 1, 1).data.slice(0, 3)"
         "    .reduce((hex, part) => hex + part.toString(16).padStart(2, '0'), '') === colours.alive)"
     )
