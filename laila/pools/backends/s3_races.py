@@ -43,9 +43,8 @@ def has_one_winner(requests: Sequence[Request], patience: float, clean_up: Calla
     winner counts as lost, and `clean_up` then runs in the background, after that answer.
     """
     ready = threading.Barrier(len(requests))
-    outcomes: queue.SimpleQueue[bool | Exception] = (
-        queue.SimpleQueue()
-    )  # looked up now, since gevent replaces it
+    # Looked up now, since gevent replaces it.
+    outcomes: queue.SimpleQueue[bool | Exception] = queue.SimpleQueue()
     unanswered = len(requests)
 
     def meet(timeout: float) -> None:
