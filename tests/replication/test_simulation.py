@@ -17,7 +17,8 @@ from tests.support.effort import THOROUGH, amount
 
 pytestmark = pytest.mark.linux
 
-SEEDS = int(os.environ.get("LAILA_TEST_SEEDS") or amount(12, 5000))
+SEEDS = int(os.environ.get("LAILA_TEST_SEEDS") or amount(12, 1000))
+"""A seed of full length takes over a second. The rarest faults of tests/mutants.toml show in one of a hundred."""
 SECONDS = amount(1.5, 6.0) if "LAILA_TEST_SEEDS" not in os.environ else 6.0
 PARTS = amount(1, 4)
 
