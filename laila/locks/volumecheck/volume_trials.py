@@ -47,15 +47,16 @@ ROUND_INTERVAL = 0.004
 """Seconds between two rounds of a race."""
 MAX_RACE_TIME = MAX_WAIT - 0.5
 """Maximum seconds of one race."""
-EXTRA_RACES = (1.0, 2.0, MAX_RACE_TIME, MAX_RACE_TIME, MAX_RACE_TIME)
-"""Seconds of the races that follow while there are too few results. On a busy machine, three nodes on GlusterFS got
-nine holds in five races of at most a second.
+EXTRA_RACES = (1.0, 2.0, *[MAX_RACE_TIME] * 12)
+"""Seconds of the races that follow while there are too few results. On a busy machine, three nodes on SMB may need
+20 s for a dozen updates, and share them unevenly.
 """
 ONE_VOLUME = "one volume"
 GRACE_PERIOD = "grace period"
 LOCKED_UPDATES = "locked updates"
 RENAME = "atomic rename"
 VERSIONED = "versioned"
+_TOO_SLOW = "try an idle machine, or `laila volume check` with a longer --time"
 _UNSUPPORTED = {"EPERM", "ENOTSUP", "EOPNOTSUPP", "ENOSYS", "EMLINK"}
 _MAX_MTIME_SKEW = 1.0
 """Difference in seconds between the times of two files written together, above which dates cannot be compared."""
@@ -324,7 +325,7 @@ def judge_holds(
         )
     elif min(per_node.values()) < MIN_HOLDS or (not refused and len(holds) < CONTENDED):
         outcome = "unknown"
-        text = f"too few holds to be conclusive ({share}); a slow volume needs a longer --time"
+        text = f"too few holds to be conclusive ({share}); {_TOO_SLOW}"
     elif not refused:
         outcome = BAD
         text = f"{rounds} and no node was ever refused: contention was expected, but there was none"
@@ -385,7 +386,7 @@ def update_trial(group: Participants, kind: str, seconds: float) -> Iterator[Evi
                 )
     share = ", ".join(f"{name} {count}" for name, count in per_node.items())
     if min(per_node.values()) < MIN_HOLDS:
-        text = f"too few updates to be conclusive ({share}); a slow volume needs a longer --time"
+        text = f"too few updates to be conclusive ({share}); {_TOO_SLOW}"
         yield Evidence(LOCKED_UPDATES, "unknown", text)
     else:
         text = f"all {len(written)} updates by laila's own code succeeded and were kept ({share})"
@@ -508,7 +509,7 @@ def creation_race_trial(group: Participants, name: str, seconds: float) -> Itera
     elif errors:
         yield Evidence(name, "unknown", f"{name} failed with {', '.join(sorted(errors))}")
     elif rounds < MIN_RACE_ROUNDS:
-        text = f"{name}: only {rounds} rounds; a slow volume needs a longer --time"
+        text = f"{name}: only {rounds} rounds; {_TOO_SLOW}"
         yield Evidence(name, "unknown", text, numbers)
     else:
         share = ", ".join(f"{member} {won[member.name]}" for member in group.members)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 from types import SimpleNamespace
 from typing import Any
 
@@ -16,6 +17,7 @@ from laila.locks.volumecheck.volume_trials import (
     judge_holds,
     lost_updates,
     overlaps,
+    update_trial,
 )
 from laila.system.files.volume_verdict import BAD
 
@@ -90,7 +92,7 @@ def test_what_is_missing_at_the_end_is_lost() -> None:
 
 
 @pytest.mark.parametrize(
-    ("late", "outcome", "races"), [(0, "ok", 1), (1.5, "ok", 3), (4, "ok", 4), (60, "unknown", 6)]
+    ("late", "outcome", "races"), [(0, "ok", 1), (1.5, "ok", 3), (4, "ok", 4), (60, "unknown", 15)]
 )
 def test_races_get_longer_while_a_slow_node_misses_them(late: float, outcome: str, races: int) -> None:
     """A node begins each race `late` seconds after the others. Further races of the same length would not help."""
@@ -104,3 +106,21 @@ def test_races_get_longer_while_a_slow_node_misses_them(late: float, outcome: st
     group: Any = SimpleNamespace(members=members, ask_all=ask_all, progress=lambda text: None)
     (found,) = creation_race_trial(group, "O_EXCL", 0.3)
     assert (found.outcome, len(lengths)) == (outcome, races)
+
+
+@pytest.mark.parametrize(("seconds_each", "outcome"), [(15, "ok"), (30, "unknown")])
+def test_updates_go_on_for_a_minute_while_a_node_has_too_few(seconds_each: float, outcome: str) -> None:
+    counter = itertools.count()
+    lengths = []
+
+    def ask_all(steps: Any, seconds: float) -> list[dict[str, Any]]:
+        before = sum(lengths) // seconds_each
+        lengths.append(seconds)
+        slow = int(sum(lengths) // seconds_each - before)
+        return [{"written": list(itertools.islice(counter, count)), "error": ""} for count in (10, slow)]
+
+    members = [SimpleNamespace(name=name) for name in "ab"]
+    group: Any = SimpleNamespace(members=members, ask_all=ask_all, progress=lambda text: None)
+    (found,) = update_trial(group, "cifs", 0.3)
+    assert found.outcome == outcome
+    assert ("`laila volume check` with a longer --time" in found.text) == (outcome == "unknown")
