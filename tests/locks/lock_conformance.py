@@ -38,6 +38,8 @@ ENDED_BY_THE_SERVER = ("flock", "postgresql", "redis", "etcd")
 class LockConformance:
     """Subclasses give the fixtures `url` and `waiters`, which counts the requests behind the one holder of a lock."""
 
+    short_waits = amount(10, 1000)
+
     @pytest.fixture
     def service(self, url: str) -> Iterator[LockService]:
         with connect(url, node="here") as service:
@@ -202,7 +204,7 @@ class LockConformance:
         """Many waits end just as the lock is granted. The services stay open, since closing would release it."""
 
         def compete(lock: Lock) -> None:
-            for turn in range(amount(10, 1000)):
+            for turn in range(self.short_waits):
                 timeout, shared = 0.001 * (1 + turn % 6), turn % 5 == 4
                 with contextlib.suppress(LockTimeout), lock.hold(timeout, shared=shared):
                     time.sleep(0.002)

@@ -33,7 +33,7 @@ from tests.locks.table_locks import OnTable, count_waiters
 from tests.peering.support import SECRET as NODES_SECRET
 from tests.pools.seaweedfs import shared_seaweed
 from tests.support.clock import SuspendableClock
-from tests.support.effort import left_out
+from tests.support.effort import amount, left_out
 from tests.support.ports import free_port
 from tests.support.running_nodes import Nodes, Running
 from tests.support.running_nodes import laila as command
@@ -219,6 +219,8 @@ class TestOnStatelessNodes(OnSeveralNodes):
 @pytest.mark.real
 @pytest.mark.xdist_group("seaweedfs")
 class TestInS3(ExpiringLeases, OnTable):
+    short_waits = amount(10, 50)  # each takes several requests
+
     @pytest.fixture
     def address(self) -> str:
         return shared_seaweed().url
