@@ -10,7 +10,6 @@ import psutil
 import pytest
 
 from laila import constant, variable
-from tests.support.effort import amount
 
 pytestmark = pytest.mark.real
 _numbers = itertools.count()
@@ -80,18 +79,36 @@ def held():
     return sys.getallocatedblocks(), psutil.Process().num_fds(), threading.active_count()
 
 
-@pytest.mark.parametrize(
+def growth(connection, recipe, runs):
+    before = held()
+    for _ in range(runs):
+        recipe(connection)
+    return [now - then for now, then in zip(held(), before, strict=True)]
+
+
+every_recipe = pytest.mark.parametrize(
     "recipe", [entry, counter, compare_and_set, watch, cancelled_wait, lock, artifact, task]
 )
+
+
+@every_recipe
 def test_a_recipe_leaves_nothing_behind(store, recipe):
-    runs = amount(60, 100_000)
     with store.connect() as connection:
-        for _ in range(runs // 2):  # caches fill up, and threads start
-            recipe(connection)
-        before = held()
-        for _ in range(runs // 2):
-            recipe(connection)
-        blocks, descriptors, threads = (now - then for now, then in zip(held(), before, strict=True))
-    assert blocks < 5000 + runs / 4  # a leak takes at least one block in each run
+        growth(connection, recipe, 30)  # threads start
+        blocks, descriptors, threads = growth(connection, recipe, 30)
+    assert blocks < 5000
     assert descriptors < 10
     assert threads < 10
+
+
+@every_recipe
+@pytest.mark.thorough
+@pytest.mark.parametrize("store", ["replicas", "node", "postgres"], indirect=True)
+def test_memory_stops_growing(store, recipe, monkeypatch):
+    """Caches fill up, and views of a prefix stay for half a minute. But a leak takes a block in each run, for ever."""
+    for limit in ("artifacts.signing._MAX_CACHED_SIGNATURES", "stores.rollback_guard._MAX_IN_MEMORY"):
+        monkeypatch.setattr(f"laila.{limit}", 32)  # else these take over 10,000 runs to fill
+    runs = 200
+    with store.connect() as connection:
+        rounds = (growth(connection, recipe, runs)[0] for _ in range(100))
+        assert any(abs(blocks) < runs / 2 for blocks in rounds)
