@@ -117,5 +117,5 @@ jobs:
         run: >-
           python -m pytest tests/platforms/macos_checks.py tests/platforms/test_pollers.py tests/peering
           tests/artifacts tests/stores tests/agents
-          tests/codec/test_codec.py tests/codec/test_codec_arrays.py tests/pools/test_entries.py tests/peering/test_futures.py
+          tests/codec/test_codec.py tests/codec/test_codec_arrays.py tests/pools/test_entries.py
           tests/pools/backends/test_memory_pool.py tests/pools/backends/test_filesystem_pool.py tests/pools/backends/test_sqlite_pool.py

@@ -129,12 +129,16 @@ def test_links_pools_a_node_commands_and_stores_work(mac: Mac) -> None:
     mac.pytest("tests/platforms/macos_checks.py")
 
 
+def paths_in_the_workflow_for_macos() -> list[str]:
+    job = yaml.safe_load((ROOT / ".github/workflows/tests.yml").read_text())["jobs"]["macos"]
+    return job["steps"][-1]["run"].removeprefix("python -m pytest").split()
+
+
 @pytest.mark.thorough
 @pytest.mark.long
-def test_the_tests_of_the_workflow_for_macos_pass(mac: Mac) -> None:
-    job = yaml.safe_load((ROOT / ".github/workflows/tests.yml").read_text())["jobs"]["macos"]
-    files = job["steps"][-1]["run"].removeprefix("python -m pytest").split()
-    mac.pytest(*files, "-k", "not trio")  # it takes epoll by `sys.platform`, which the imitation leaves alone
+@pytest.mark.parametrize("path", paths_in_the_workflow_for_macos())
+def test_the_tests_of_the_workflow_for_macos_pass(mac: Mac, path: str) -> None:
+    mac.pytest(path, "-k", "not trio")  # it takes epoll by `sys.platform`, which the imitation leaves alone
 
 
 @pytest.mark.container
