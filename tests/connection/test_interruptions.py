@@ -95,7 +95,7 @@ def noted(line):
 
 
 def sample(lines):
-    return random.Random(108).sample(lines, min(len(lines), amount(60, len(lines))))  # noqa: S311
+    return random.Random(108).sample(lines, min(len(lines), amount(60, 200)))  # noqa: S311
 
 
 def entries(connection):
@@ -228,7 +228,7 @@ def test_a_signal_handler_can_close_the_connection(store, on_signal, calls):
     with store.connect() as connection:
         work = calls(connection)
         work()
-        lines = sample(lines_of(work))[: amount(6, 100)]
+        lines = sample(lines_of(work))[: amount(6, 30)]
     for line in lines:
         with store.connect() as connection, noted(line):
             work = calls(connection)

@@ -438,4 +438,5 @@ print(at)
 def test_a_program_that_dies_at_any_write_leaves_a_store_that_works(
     tmp_path: Path, task: str, step: int
 ) -> None:
-    assert int(run(KILLED, tmp_path, task, amount(step, 1))) > 2 * step
+    finest = 3 if task == "members" else 1  # that task has 500 writes, and each death takes a second
+    assert int(run(KILLED, tmp_path, task, amount(step, finest))) > 2 * step
