@@ -15,14 +15,21 @@ jobs:
   thorough:
     name: ${{ matrix.name }}
     runs-on: ubuntu-24.04
-    timeout-minutes: 180  # on two cores the suite takes about 90 minutes
+    timeout-minutes: 360  # the most that GitHub allows; the suite is divided to stay below it
     permissions:
       contents: read
     strategy:
       fail-fast: false
       matrix:
         include:
-          - {name: suite, command: ./tools/test --thorough}
+          - {name: containers, command: ./tools/test --thorough tests/container}
+          - {name: finder, command: ./tools/test --thorough tests/finder}
+          - {name: guests, command: ./tools/test --thorough tests/guest}
+          - {name: lab, command: ./tools/test --thorough tests/lab tests/promises}
+          - name: others
+            command: >-
+              ./tools/test --thorough --ignore=tests/container --ignore=tests/finder --ignore=tests/guest
+              --ignore=tests/lab --ignore=tests/promises
           - {name: mutants, command: ./tools/mutants}
           - {name: lowest, command: ./tools/lowest}
     steps:

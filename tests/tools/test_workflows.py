@@ -52,7 +52,10 @@ def test_the_thorough_suite_and_the_mutants_are_scheduled() -> None:
     workflow = WORKFLOWS["thorough"]
     commands = [job["command"] for job in workflow["jobs"]["thorough"]["strategy"]["matrix"]["include"]]
     assert "schedule" in workflow[True]
-    assert commands == ["./tools/test --thorough", "./tools/mutants", "./tools/lowest"]
+    assert commands[-2:] == ["./tools/mutants", "./tools/lowest"]
+    *parts, others = (command.removeprefix("./tools/test --thorough ").split() for command in commands[:-2])
+    assert others == [f"--ignore={directory}" for directory in chain(*parts)]
+    assert all((ROOT / directory).is_dir() for directory in chain(*parts))
 
 
 @pytest.mark.real
@@ -88,7 +91,7 @@ def test_a_workflow_has_no_rights_and_runs_once_for_each_change(workflow: str) -
 def test_a_job_has_the_least_rights_and_an_end(workflow: str, job: str) -> None:
     content = WORKFLOWS[workflow]["jobs"][job]
     assert content["permissions"] == {"contents": "read"} | GRANTED.get((workflow, job), {})
-    limit = 180 if job == "thorough" else 100
+    limit = 360 if job == "thorough" else 100
     assert "uses" in content or content["timeout-minutes"] <= limit  # a called workflow has its own timeouts
 
 
