@@ -23,6 +23,7 @@ from sphinx.pycode import ModuleAnalyzer
 
 from laila.cli.main import COMMANDS, make_parser
 from laila.pools import Pool
+from laila.promises.images import NODE
 
 PAGES = [Path(__file__).parents[1] / "reference" / name for name in ("api.md", "commands.md")]
 _PART = re.compile(r"^(<!-- reference: ([^\n]*) -->\n).*?^(?=<!-- end -->)", re.MULTILINE | re.DOTALL)
@@ -148,6 +149,8 @@ def _signature(value: Any) -> str:
         return _Source(annotation) if isinstance(annotation, str) else annotation
 
     def default(given: Any) -> Any:
+        if isinstance(given, str) and given == NODE.name:
+            return "laila-node:dev"  # whatever LAILA_IMAGE_TAG is here
         return _Source("...") if given is not signature.empty and "<" in repr(given) else given
 
     parameters = [

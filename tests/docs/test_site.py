@@ -55,6 +55,14 @@ def test_the_reference_is_up_to_date(page):
     assert is_current, "run ./tools/docs reference"
 
 
+@pytest.mark.real
+def test_the_reference_does_not_depend_on_the_tag_of_the_images():
+    code = "from reference import names; print(*names('laila.testing.containers', 'LailaCluster'))"
+    environment = os.environ | {"LAILA_IMAGE_TAG": "other", "PYTHONPATH": str(ROOT / "docs/site")}
+    text = subprocess.check_output([sys.executable, "-Bc", code], env=environment, text=True, timeout=120)
+    assert "image: str = 'laila-node:dev'" in text
+
+
 def test_the_reference_has_every_public_name_and_every_command() -> None:
     text = "".join(map(pages.read, pages.GENERATED))
     headings = set(re.findall(r"^#+ (.*)", text, re.MULTILINE))
