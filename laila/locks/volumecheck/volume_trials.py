@@ -588,7 +588,7 @@ def _replace_continuously(group: Participants, version: int, seconds: float) -> 
         text = f"a file that was replaced was missing for {longest:.1f} s ({did})"
     elif total["versions"] < MIN_VERSIONS:
         outcome = "unknown"
-        text = f"too few versions were seen to be conclusive ({did})"
+        text = f"too few versions were seen to be conclusive ({did}); {_TOO_SLOW}"
     else:
         away = f"; {total['gone']} of them found no file, for up to {longest * 1000:.1f} ms"
         outcome = OK
