@@ -19,7 +19,7 @@ from laila.locks import LockService, table_lock
 from laila.net.long_poll import LongPolls
 from laila.peering.peer import Peer
 from laila.pools import FilesystemPool, MemoryPool, SqlitePool
-from laila.pools.backends.s3 import S3Backend
+from laila.pools.backends.s3_conditions import ConditionProbe
 from laila.pools.pool_table import PoolTable
 from laila.replication.links import Links, StillConnecting
 from laila.system.files.extents import THRESHOLD
@@ -269,7 +269,7 @@ def test_a_server_that_ignores_conditions_is_refused(
     def unsupported(*arguments: object) -> None:
         raise StorageError("it does not know the header", reason="NotImplemented")
 
-    monkeypatch.setattr(S3Backend, "probe_conditions", unsupported)
+    monkeypatch.setattr(ConditionProbe, "probe_one_by_one", unsupported)
     with opened_storage(kind, tmp_path) as address, pytest.raises(StorageError, match="ignores If-Match"):
         open_table(address)
 

@@ -47,7 +47,9 @@ def pool(
         storage = stack.enter_context(opened_storage(request.param, tmp_path))
         opened = storage if isinstance(storage, Pool) else stack.enter_context(open_pool(storage))
         if isinstance(opened, S3Pool):
-            opened.backend._client().meta.events.register("provide-client-params.s3.ListObjectsV2", shorten)
+            opened.backend.objects.client().meta.events.register(
+                "provide-client-params.s3.ListObjectsV2", shorten
+            )
         yield opened
 
 

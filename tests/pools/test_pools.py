@@ -55,12 +55,12 @@ def test_a_password_that_a_server_repeats_is_hidden() -> None:
     """In the message, also as it stands in an address; a foreign error that shows it is no cause."""
     pool = pools.RedisPool("redis://host:1", login=("me", "pass word/1"))
     for text in ("no user with pass word/1", "bad address ://:pass%20word%2F1@host"):
-        failure = pool.backend._error("read", RuntimeError(text), "EACCES")
+        failure = pool.backend.request_error("read", RuntimeError(text), "EACCES")
         assert "***" in str(failure)
         assert "pass" not in str(failure)
         assert failure.__cause__ is None
     harmless = RuntimeError("it is asleep.")
-    failure = pool.backend._error("read", harmless, "EBUSY", "wake it")
+    failure = pool.backend.request_error("read", harmless, "EBUSY", "wake it")
     assert (
         str(failure)
         == "cannot read pool 'laila' in the Redis server at host:1: it is asleep (EBUSY); wake it"

@@ -657,18 +657,20 @@ class PostgresBackend(ServerBackend, BatchRemoving, Searchable, Surveyed, Tagged
 
     def _use[Result](self, doing: str, operation: Callable[[PostgresSession], Result]) -> Result:
         """Run `operation` with a connection of its own, and return its result. Raises StorageError."""
-        self._require_own_store()
+        self.require_own_store()
         try:
             result = self._sessions.use(operation)
             report_progress(SYSTEM.now())
             return result
         except UnsuitableServerError as error:
-            failure = self._error(doing, error, error.reason, error.advice)
+            failure = self.request_error(doing, error, error.reason, error.advice)
         except Failed as failed:
-            failure = self._error(doing, failed.error, _reason(failed), failed.advice, unknown=failed.unknown)
+            failure = self.request_error(
+                doing, failed.error, _reason(failed), failed.advice, unknown=failed.unknown
+            )
             if failed.sqlstate == _NO_TABLE and self.binding.id and not self.binding.is_checking:
                 self._prepared = False  # so that the check finds no id, and gives the cause
-                self._require_own_store()
+                self.require_own_store()
         raise failure
 
     def close(self) -> None:

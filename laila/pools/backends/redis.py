@@ -372,7 +372,7 @@ class RedisBackend(ServerBackend, Searchable):
                 f"with maxmemory-policy {reply.eviction} it drops the whole pool when its memory is full"
             )
             advice = "set maxmemory-policy to noeviction, or keep the pool in another server"
-            raise self._error(doing, problem, "ENOTSUP", advice, unknown=unknown)
+            raise self.request_error(doing, problem, "ENOTSUP", advice, unknown=unknown)
 
     def _execute(
         self, doing: str, *commands: Command, repeatable: bool = True, durable: bool = False
@@ -384,26 +384,26 @@ class RedisBackend(ServerBackend, Searchable):
         import redis
 
         require_open(self)
-        self._require_own_store()
+        self.require_own_store()
         try:
             reply = self._client.execute(*commands, repeatable=repeatable, durable=durable or not repeatable)
         except UnsuitableServerError as error:
             unknown = error.executed and not repeatable
-            failure = self._error(doing, error, error.reason, error.advice, unknown=unknown)
+            failure = self.request_error(doing, error, error.reason, error.advice, unknown=unknown)
         except redis.AuthenticationError as error:
-            failure = self._error(doing, error, "EACCES")
+            failure = self.request_error(doing, error, "EACCES")
         except redis.TimeoutError as error:
-            failure = self._error(
+            failure = self.request_error(
                 doing, error, "ETIMEDOUT", "check that it is running", unknown=not repeatable
             )
         except (redis.ResponseError, redis.BusyLoadingError) as error:
             code = str(error).partition(" ")[0]
             reason = _REASONS.get(code) or _REASONS.get(type(error).__name__) or code or "EIO"
-            failure = self._error(doing, error, reason, "see its log")
+            failure = self.request_error(doing, error, reason, "see its log")
         except redis.RedisError as error:
             reason = system_reason(error)
             was_sent = reason != "ECONNREFUSED"
-            failure = self._error(doing, error, reason, unknown=was_sent and not repeatable)
+            failure = self.request_error(doing, error, reason, unknown=was_sent and not repeatable)
         else:
             self._eviction_checked = not _evicts_hash(reply)
             return reply

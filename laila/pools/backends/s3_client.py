@@ -19,6 +19,7 @@ from laila.pools.backends.s3_errors import EXPIRED, UNEXPLAINED, is_throttled
 from laila.pools.backends.s3_listing import MAX_PARALLEL
 from laila.system.runtime.jitter import jitter
 
+TRIES = 3
 THROTTLED_TRIES = 5
 """How often a request is sent that the server refuses for its rate. The pauses add up to about ten seconds."""
 _TEMPORARY_STATUSES = (500, 502, 503, 504)

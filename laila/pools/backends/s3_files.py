@@ -14,8 +14,8 @@ from typing import IO, Any
 from laila.codec import Buffer
 from laila.errors import Corrupt, StorageError
 from laila.pools.backends import s3_errors
-from laila.pools.backends.s3 import OPTIONS, TRIES, parse_address, server_of
-from laila.pools.backends.s3_client import new_client
+from laila.pools.backends.s3_address import OPTIONS, parse_address, server_of
+from laila.pools.backends.s3_client import TRIES, new_client
 from laila.pools.backends.s3_listing import ListingCheck, listing
 from laila.servers.server_address import client_library, split
 from laila.system.closable import Closable

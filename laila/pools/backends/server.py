@@ -85,7 +85,7 @@ class ServerBackend(Backend, Served, Shared):
     def note_table(self, table_id: str) -> None:
         self.binding.note(table_id)
 
-    def _require_own_store(self) -> None:
+    def require_own_store(self) -> None:
         """Call this before each request. Raises StorageError."""
         if self.is_bound:
             self.binding.check_if_due(self.read)
@@ -123,7 +123,7 @@ class ServerBackend(Backend, Served, Shared):
     def _describe_entry(self, key: bytes) -> str:
         return f"entry {key[:80].decode(errors='replace')!r} of pool {self.name!r} in {self.server}"
 
-    def _error(
+    def request_error(
         self,
         doing: str,
         error: BaseException | str,

@@ -31,7 +31,7 @@ def test_objects_from_before_the_versioning_are_listed_as_they_are_now() -> None
     url = shared_seaweed().url.replace(f"@{BUCKET}/", f"@{bucket}/") + "&timeout=60"
     with contextlib.ExitStack() as stack:
         pool = stack.enter_context(S3Pool(url))
-        client = pool.backend._client()
+        client = pool.backend.objects.client()
         client.create_bucket(Bucket=bucket)
         worker = stack.enter_context(DistributedAgent("worker", pool))
         store = stack.enter_context(SharedArtifactStore(pool))

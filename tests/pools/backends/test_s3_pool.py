@@ -9,8 +9,7 @@ import pytest
 
 from laila import constant, errors
 from laila.pools import S3Pool
-from laila.pools.backends import s3 as s3_module
-from laila.pools.backends import s3_client
+from laila.pools.backends import s3_client, s3_conditions, s3_objects
 from laila.pools.backends.s3_listing import listing
 from laila.pools.store_binding import ID_KEY
 from tests.locks.servers import PASSWORD
@@ -72,7 +71,7 @@ class TestS3Pool(ServedPoolConformance):
     @pytest.fixture(autouse=True)
     def _retries_without_delay(self, monkeypatch: pytest.MonkeyPatch) -> None:
         """botocore sleeps between the attempts itself, so no clock can shorten that."""
-        for module in (s3_module, s3_client):
+        for module in (s3_objects, s3_client):
             monkeypatch.setattr(module, "retry_delay", lambda attempts: 0.001)
 
     def protected(self) -> tuple[Any, str, str]:
@@ -87,7 +86,7 @@ class TestS3Pool(ServedPoolConformance):
         def drop_condition(params: dict[str, Any], **_: Any) -> None:
             params.pop("IfMatch", None)
 
-        pool.backend._client(once=True).meta.events.register(
+        pool.backend.objects.client(once=True).meta.events.register(
             "before-parameter-build.s3.DeleteObject", drop_condition
         )
         pool["k"] = constant(bytes(100_000), ttl=0.05)
@@ -99,25 +98,28 @@ class TestS3Pool(ServedPoolConformance):
 
     def damage(self, pool: Any) -> None:
         name = pool.backend._name(b"k")
-        found = pool.backend._client().get_object(Bucket=BUCKET, Key=name)
+        found = pool.backend.objects.client().get_object(Bucket=BUCKET, Key=name)
         with found["Body"] as body:
             data = bytearray(body.read())
         data[-5] ^= 1
-        pool.backend._client().put_object(Bucket=BUCKET, Key=name, Body=bytes(data))
+        pool.backend.objects.client().put_object(Bucket=BUCKET, Key=name, Body=bytes(data))
 
 
 def test_a_child_forked_while_another_thread_tests_the_server_can_do_so_itself() -> None:
-    with S3Pool("s3://key:secret@bucket?endpoint=http://127.0.0.1:9") as pool, pool.backend._probing:
+    with (
+        S3Pool("s3://key:secret@bucket?endpoint=http://127.0.0.1:9") as pool,
+        pool.backend._conditions._probing,
+    ):
         pid = os.fork()
         if not pid:
-            os._exit(not pool.backend._probing.acquire(timeout=1))
+            os._exit(not pool.backend._conditions._probing.acquire(timeout=1))
         assert os.waitpid(pid, 0)[1] == 0
 
 
 def test_large_entries_go_in_parts_on_the_same_condition(
     server: S3Server, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(s3_module, "PART", 5 << 20)
+    monkeypatch.setattr(s3_objects, "PART", 5 << 20)
     one, two = record(bytes(range(256)) * 50_000, b"tail"), record(b"x" * (11 << 20))
     with S3Pool(server.at(pool="parts")) as pool:
         pool.put("put", one)
@@ -127,7 +129,7 @@ def test_large_entries_go_in_parts_on_the_same_condition(
         with pytest.raises(errors.StorageError, match="ignores If-Match .* in parts"):  # moto does, for parts
             pool.swap("k", one, two)
         assert content(pool.get("k")) == content(one)
-        assert pool.backend._client().list_multipart_uploads(Bucket=BUCKET).get("Uploads", []) == []
+        assert pool.backend.objects.client().list_multipart_uploads(Bucket=BUCKET).get("Uploads", []) == []
         pool.empty()
 
 
@@ -146,9 +148,9 @@ def test_an_upload_in_parts_begins_again_after_a_conflict(
 
     uploads: list[str] = []
     large = record(bytes(6 << 20))
-    monkeypatch.setattr(s3_module, "PART", 5 << 20)
+    monkeypatch.setattr(s3_objects, "PART", 5 << 20)
     with S3Pool(server.at(pool="conflict")) as pool:
-        events = pool.backend._client(once=True).meta.events
+        events = pool.backend.objects.client(once=True).meta.events
         events.register("provide-client-params.s3.CompleteMultipartUpload", conflict_once)
         assert pool.swap("k", None, large)
         assert (len(set(uploads)), content(pool.get("k"))) == (2, content(large))
@@ -185,7 +187,7 @@ def test_a_pool_below_the_prefix_of_another_is_separate(server: S3Server) -> Non
 
 def test_an_empty_object_is_damaged_and_can_be_deleted(server: S3Server) -> None:
     with S3Pool(server.at(pool="truncated")) as pool:
-        pool.backend._client().put_object(Bucket=BUCKET, Key=pool.backend._name(b"k"), Body=b"")
+        pool.backend.objects.client().put_object(Bucket=BUCKET, Key=pool.backend._name(b"k"), Body=b"")
         with pytest.raises(errors.Corrupt):
             pool.get("k")
         assert pool.delete("k")
@@ -199,7 +201,9 @@ def test_objects_that_the_server_did_not_delete_are_reported(
     with S3Pool(server.at(pool="kept")) as pool:
         pool.put("k", record())
         refusal = {"Errors": [{"Key": pool.backend._name(b"k"), "Code": "AccessDenied"}]}
-        monkeypatch.setattr(pool.backend._client(once=True), "delete_objects", lambda **request: refusal)
+        monkeypatch.setattr(
+            pool.backend.objects.client(once=True), "delete_objects", lambda **request: refusal
+        )
         with pytest.raises(errors.StorageError, match="not deleted") as caught:
             pool.empty()
         assert caught.value.reason == "EACCES"
@@ -214,11 +218,11 @@ def test_durability_is_left_to_the_server(server: S3Server) -> None:
 def test_other_objects_in_the_bucket_are_left_alone(server: S3Server) -> None:
     with S3Pool(server.at(pool="shared")) as pool:
         place = {"Bucket": BUCKET, "Key": pool.backend._prefix + "notes.txt"}
-        pool.backend._client().put_object(**place, Body=b"theirs")
+        pool.backend.objects.client().put_object(**place, Body=b"theirs")
         pool.put("k", record())
         assert (list(pool), pool.count()) == (["k"], 1)
         pool.empty()
-        with pool.backend._client().get_object(**place)["Body"] as body:
+        with pool.backend.objects.client().get_object(**place)["Body"] as body:
             assert body.read() == b"theirs"
 
 
@@ -229,7 +233,7 @@ def test_the_probe_writes_only_when_writes_are_in_doubt(server: S3Server) -> Non
     with S3Pool(server.at(pool="probed")) as pool:
         pool.backend.give_id()
         pool.probe()
-        events = pool.backend._client(once=True).meta.events
+        events = pool.backend.objects.client(once=True).meta.events
         events.register("before-send.s3.PutObject", time_out)
         pool.probe()
         for use in (lambda: pool.put("k", record()), pool.probe, pool.probe):
@@ -242,13 +246,15 @@ def test_the_probe_writes_only_when_writes_are_in_doubt(server: S3Server) -> Non
 def test_a_probe_leaves_nothing_and_removes_what_old_ones_left(
     server: S3Server, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(s3_module, "MIN_PATIENCE", 30)
-    monkeypatch.setattr(s3_module, "PROBE_LIFETIME", -60)
+    monkeypatch.setattr(s3_conditions, "MIN_PATIENCE", 30)
+    monkeypatch.setattr(s3_conditions, "PROBE_LIFETIME", -60)
     with S3Pool(server.at(pool="swept")) as pool:
         backend = pool.backend
-        backend._client().put_object(Bucket=BUCKET, Key=backend._probe_name(), Body=b"left")
+        backend.objects.client().put_object(
+            Bucket=BUCKET, Key=backend._conditions._probe_name(), Body=b"left"
+        )
         assert pool.swap("k", None, record())
-        left = listing(backend._client(), BUCKET, backend._prefix)
+        left = listing(backend.objects.client(), BUCKET, backend._prefix)
         assert [listed["Key"] for listed in left] == [backend._name(b"k"), backend._name(ID_KEY.encode())]
 
 
@@ -256,7 +262,9 @@ def test_a_listing_without_versioning_costs_one_more_request(server: S3Server) -
     heads = []
     with S3Pool(server.at(pool="listed")) as pool:
         pool.put_many([(key, record()) for key in "abc"])
-        pool.backend._client().meta.events.register("before-send.s3.HeadObject", lambda **_: heads.append(1))
+        pool.backend.objects.client().meta.events.register(
+            "before-send.s3.HeadObject", lambda **_: heads.append(1)
+        )
         assert (pool.count(), len(heads)) == (3, 1)
 
 
@@ -277,7 +285,7 @@ def test_a_server_may_want_an_etag_without_its_quotation_marks(
 ) -> None:
     """As Ceph 16 does: with them it refuses the right one."""
     with S3Pool(server.at(pool="forms")) as pool:
-        put = pool.backend._client().put_object
+        put = pool.backend.objects.client().put_object
 
         def strict(**arguments: Any) -> Any:
             tag = arguments.get("IfMatch", form.format("x"))
@@ -285,12 +293,12 @@ def test_a_server_may_want_an_etag_without_its_quotation_marks(
                 arguments["IfMatch"] = '"wrong"'
             return put(**arguments)
 
-        monkeypatch.setattr(pool.backend._client(), "put_object", strict)
-        monkeypatch.setattr(pool.backend._client(once=True), "put_object", strict)
+        monkeypatch.setattr(pool.backend.objects.client(), "put_object", strict)
+        monkeypatch.setattr(pool.backend.objects.client(once=True), "put_object", strict)
         assert pool.swap("k", None, record(b"one"))
         assert pool.swap("k", record(b"one"), record(b"two"))
         assert not pool.swap("k", record(b"one"), record(b"three"))
-        assert pool.backend._supported[False].form == form
+        assert pool.backend._conditions._supported[False].form == form
         pool.empty()
 
 

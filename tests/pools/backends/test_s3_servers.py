@@ -19,8 +19,8 @@ import laila
 from laila import errors
 from laila.pools import S3Pool
 from laila.pools.backends import s3 as s3_module
-from laila.pools.backends import s3_races
-from laila.pools.backends.s3 import S3Backend
+from laila.pools.backends import s3_client, s3_conditions, s3_objects, s3_races
+from laila.pools.backends.s3_conditions import ConditionProbe
 from tests.pools.pool_conformance import record
 from tests.support.clock import HastyClock
 
@@ -174,13 +174,13 @@ def test_a_prefix_of_other_objects_is_not_an_entry() -> None:
 
 def test_a_server_without_conditions_is_refused_for_parts_too(monkeypatch: pytest.MonkeyPatch) -> None:
     """Swift answers 501 to a put on a condition. It knows one for uploads in parts, but five at one moment succeed."""
-    tried = S3Backend.probe_conditions
+    tried = ConditionProbe.probe_one_by_one
 
-    def of_swift(pool: S3Pool, large: bool) -> Any:
-        return s3_module._Conditions(creates=True) if large else tried(pool, large)
+    def of_swift(probe: ConditionProbe, large: bool) -> Any:
+        return s3_conditions.Conditions(creates=True) if large else tried(probe, large)
 
-    monkeypatch.setattr(S3Backend, "probe_conditions", of_swift)
-    monkeypatch.setattr(s3_module, "PART", 1000)
+    monkeypatch.setattr(ConditionProbe, "probe_one_by_one", of_swift)
+    monkeypatch.setattr(s3_objects, "PART", 1000)
     with small_server(conditions="unknown") as url, closing(S3Pool(url)) as pool:
         for size in (1, 5000):
             with pytest.raises(errors.StorageError, match="docs/operate/servers.md") as caught:
@@ -202,9 +202,9 @@ def test_a_server_that_ignores_conditions_is_refused_by_the_first_swap() -> None
 def test_a_server_that_checks_and_writes_in_two_steps_is_refused(
     monkeypatch: pytest.MonkeyPatch, header: str, moment: str
 ) -> None:
-    monkeypatch.setattr(s3_module, "MIN_PATIENCE", 30)
+    monkeypatch.setattr(s3_conditions, "MIN_PATIENCE", 30)
     if moment == "before the body":  # overtaking must find that by itself
-        monkeypatch.setattr(s3_module, "RACERS", 1)
+        monkeypatch.setattr(s3_conditions, "RACERS", 1)
     with small_server(flaw=f"PUT checks {header} {moment}") as url, S3Pool(url, timeout=120) as pool:
         with pytest.raises(errors.StorageError, match="when requests overlap") as caught:
             pool.swap("k", None, record())
@@ -217,12 +217,12 @@ def test_a_server_that_checks_and_writes_in_two_steps_is_refused(
 def test_where_a_conditional_delete_can_lose_a_race_a_tombstone_takes_its_place(
     monkeypatch: pytest.MonkeyPatch, flaw: str, leaves_object: bool
 ) -> None:
-    monkeypatch.setattr(s3_module, "MIN_PATIENCE", 30)
+    monkeypatch.setattr(s3_conditions, "MIN_PATIENCE", 30)
     with small_server(flaw=flaw) as url, S3Pool(url, timeout=120) as pool:
         pool.put("k", record())
         assert pool.backend.swap("k", record(), None)
         assert pool.get("k") is None
-        assert (pool.backend._head(pool.backend._name(b"k")) is not None) == leaves_object
+        assert (pool.backend.objects.head(pool.backend._name(b"k")) is not None) == leaves_object
 
 
 def test_a_race_does_not_wait_for_its_losers_and_cleans_up_after_them() -> None:
@@ -258,7 +258,7 @@ def test_every_conditional_request_is_repeated_after_a_conflict() -> None:
         assert pool.swap("k", record(b"a"), record(b"b"))
         assert not pool.swap("k", record(b"a"), record(b"c"))
         assert pool.backend.swap("k", record(b"b"), None)
-        assert pool.backend._conditional_deletes
+        assert pool.backend._conditions._conditional_deletes
         version = pool.table.put("locks/job", None, b"first")
         assert pool.table.delete("locks/job", pool.table.put("locks/job", version, b"second"))
 
@@ -281,7 +281,7 @@ def test_a_creation_outlasts_the_removal_of_a_tombstone() -> None:
             objects.pop(name, None)
 
     with small_server(interfere=remove_tombstone) as url, S3Pool(url) as pool:
-        pool.backend._put(pool.backend._name(b"k"), [s3_module._TOMBSTONE], {})
+        pool.backend.objects.put(pool.backend._name(b"k"), [s3_module._TOMBSTONE], {})
         assert pool.swap("k", None, record(b"a"))
 
 
@@ -302,7 +302,7 @@ def test_a_read_is_sent_again_without_drawing_from_the_global_generator() -> Non
         assert (pool["k"], throttled) == (1, [])
         assert random.getstate() == before
 
-        throttled += [503] * (s3_module.TRIES + 1)
+        throttled += [503] * (s3_client.TRIES + 1)
         with pytest.raises(errors.StorageError):
             pool["k"]
         assert throttled == [503]

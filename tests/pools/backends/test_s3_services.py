@@ -12,7 +12,7 @@ import pytest
 
 from laila.errors import StorageError
 from laila.pools import S3Pool
-from laila.pools.backends import s3, s3_client, s3_files
+from laila.pools.backends import s3_client, s3_files, s3_objects
 from laila.pools.backends.s3_files import S3Files
 from laila.pools.backends.s3_listing import listing
 from tests.pools.pool_conformance import content, record
@@ -52,7 +52,7 @@ def service(tmp_path, monkeypatch, delays):
 
 
 def temporary_objects(pool):
-    names = (one["Key"] for one in listing(pool.backend._client(), BUCKET, pool.backend._prefix))
+    names = (one["Key"] for one in listing(pool.backend.objects.client(), BUCKET, pool.backend._prefix))
     return [name for name in names if name.endswith(".probe")]
 
 
@@ -85,7 +85,7 @@ def test_each_upload_has_the_checksum_that_object_lock_demands(service, monkeypa
             matches.append(request.headers["Content-MD5"] == md5(request.body))
 
     matches = []
-    monkeypatch.setattr(s3, "PART", 5 * MIB)
+    monkeypatch.setattr(s3_objects, "PART", 5 * MIB)
     with S3Pool(service(check)) as pool:
         pool.put("large", record(bytes(6 * MIB)))
         assert pool.swap("small", None, record())
@@ -134,7 +134,7 @@ def test_a_bucket_that_lists_only_whole_directories_is_refused_at_the_first_writ
         with pytest.raises(StorageError, match="use a general purpose bucket") as caught:
             pool.put("k", record())
         assert caught.value.executed == "no"
-        assert list(listing(pool.backend._client(), BUCKET, pool.backend._prefix)) == []
+        assert list(listing(pool.backend.objects.client(), BUCKET, pool.backend._prefix)) == []
 
 
 @pytest.mark.parametrize(("wants_equal_parts", "expected"), [(False, [5, 5, 10, 1]), (True, [5, 5, 5, 5, 1])])
