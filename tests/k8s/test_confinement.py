@@ -25,9 +25,10 @@ SERVE = ["python3", "-um", "http.server", "8000"]
 GET = "import sys, urllib.request; urllib.request.urlopen(sys.argv[1], timeout=float(sys.argv[2]))"
 DIAL = "import socket, sys; socket.create_connection((sys.argv[1], int(sys.argv[2])), float(sys.argv[3]))"
 SERVE_ZONE = """
-import socket, time
-servers = [socket.create_server(("", port)) for port in (53, 8000)]
-time.sleep(3600)
+import socket
+name_server, readiness = (socket.create_server(("", port)) for port in (53, 8000))
+while True:
+    readiness.accept()[0].close()  # or the probes would fill its backlog within minutes
 """
 RBAC = "rbac.authorization.k8s.io"
 

@@ -147,6 +147,19 @@ def test_a_loser_leaves_the_history_alone(at: Setup) -> None:
     assert [at.api.remember("k", evolution=n).data for n in (0, 1, -1)] == ["first", "winner", "winner"]
 
 
+def test_a_loser_whose_number_is_free_adds_no_version(at: Setup) -> None:
+    at.api.memorize(laila.variable("first", nickname="k"), if_absent=True).wait()
+    stale = at.api.remember("k", versioned=True).result.version
+    at.api.update("k", lambda text: "winner")
+    loser = at.api.remember("k", versioned=True).result
+    loser.data = "loser"
+    with pytest.raises(errors.ConditionFailed):
+        at.api.memorize(loser, if_version=stale).wait()
+    with pytest.raises(errors.EntryNotFound):
+        at.api.remember("k", evolution=2).wait()
+    assert at.api.remember("k", evolution=-1).data == "winner"
+
+
 def test_large_values_keep_the_order_of_calls_and_are_copied(at: Setup) -> None:
     def add_in_place(array: np.ndarray) -> np.ndarray:
         array += 1
