@@ -34,6 +34,8 @@ LOCK_TTL = 3.0
 NODE_LOCKS = "node-locks"
 """The kind of client that takes locks in a pool of the nodes."""
 MIN_REPLICAS = 3
+DESTROY_VOLUMES = frozenset({"lose-volume", "node-pool-upgrade"})
+"""The faults after which a node's own pools are empty, as documented."""
 _DURABLE_KINDS = ("filesystem", "sqlite")
 _REPLICATED = "replicated"
 _POOL_KINDS = ("memory", *_DURABLE_KINDS, _REPLICATED)

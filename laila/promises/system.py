@@ -35,6 +35,7 @@ from laila.promises.images import NODE, VOLUMES
 from laila.promises.inventory import Inventory, Surroundings
 from laila.promises.nodes import (
     CLUSTER_POOL,
+    DESTROY_VOLUMES,
     LOCK_TTL,
     NODE_LOCKS,
     STORE,
@@ -72,9 +73,6 @@ DETECTION_MARGIN = 1.0
 """Seconds that a node may take beyond `dead_after` to report that a peer is gone."""
 MIN_LOCK_WAITS = 10
 """How many times a client must have waited for a lock on a volume before there is a verdict."""
-
-DESTROY_VOLUMES = frozenset({"lose-volume", "node-pool-upgrade"})
-"""The faults after which a node's own pools are empty, as documented. The workload `sessions` runs on one of those."""
 
 LEADER = "leader"
 """The role of the node whose replica leads the store."""
@@ -305,7 +303,7 @@ class LailaSystem(System):
 
     def workloads_under(self, topology: Topology, faults: Collection[str]) -> Sequence[str]:
         offered = offered_workloads(topology)
-        unfit = set() if DESTROY_VOLUMES.isdisjoint(faults) else {"sessions"}
+        unfit = set() if DESTROY_VOLUMES.isdisjoint(faults) else {"sessions"}  # it uses a node's own pool
         if any(storage.stand_in_for for storage in volume_storage(topology)):
             unfit |= {name for name, kind in offered.items() if kind in ON_VOLUME}
         return [name for name in offered if name not in unfit] if unfit else ()

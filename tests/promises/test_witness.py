@@ -76,6 +76,24 @@ def test_a_lost_value_is_found_only_where_values_must_last(session, tmp_path):
         live_through(witness_of(session, place, place, has_locks=False), lambda: shutil.rmtree(place))
 
 
+def test_only_the_own_pool_of_a_node_may_be_lost_with_its_volume(session, tmp_path):
+    place = tmp_path / "place"
+
+    def after_a_lost_volume(event, **settings):
+        witness = witness_of(session, place, place, has_locks=False, **settings)
+        witness.use()
+        shutil.rmtree(place)
+        witness.refill_own_pools()
+        with witness.across("a restart", [], lambda place: "the hook"):
+            event()
+
+    after_a_lost_volume(lambda: None, is_on_one_node=True)
+    with pytest.raises(CheckFailed, match="an acknowledged write is gone"):
+        after_a_lost_volume(lambda: None)
+    with pytest.raises(CheckFailed, match="an acknowledged write is gone"):
+        after_a_lost_volume(lambda: shutil.rmtree(place), is_on_one_node=True)
+
+
 def test_the_labs_files_leave_a_directory_fit_for_an_embedded_store(session, tmp_path):
     own = tmp_path / ".laila-lab-1"
     witness_of(session, own, own, STORE).use()

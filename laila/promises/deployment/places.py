@@ -72,6 +72,8 @@ class Place:
     has_values: bool = True
     lasts: bool = True
     """Whether its values and tokens must outlast all containers."""
+    is_on_one_node: bool = False
+    """Whether it is one node's own pool, which is lost with that node's volume."""
     location: PurePosixPath | None = None
     """The files of a directory, as in `Deployment.volumes`."""
 
@@ -126,7 +128,9 @@ class Places:
         for node in nodes:
             for pool in persistent_pools(topology, node):
                 user = User(node, node, f"{SCHEME}{OWN_NODE}/{pool}")
-                self._found[node, "own", pool] = Place(f"the pool {pool} of {node}", [user], has_locks=False)
+                self._found[node, "own", pool] = Place(
+                    f"the pool {pool} of {node}", [user], has_locks=False, is_on_one_node=True
+                )
         if has_real_volume(topology):
             users = [
                 User(node, node, self._on_volume(inventories(topology)[node].volumes[0])) for node in nodes
@@ -264,7 +268,7 @@ class Places:
             self._add(key, Place(title, users, has_locks=can_lock or variable == LOCKS))
             return
         lasts = address.name in persistent_pools(topology, first)
-        self._add(key, Place(title, users, has_locks=False, lasts=lasts))
+        self._add(key, Place(title, users, has_locks=False, lasts=lasts, is_on_one_node=True))
         # Such a pool has no locks. A single program may need none, but its copies do.
         if (place := self._found.get(key)) and (variable == LOCKS or (variable == STORE and place.users[1:])):
             place.has_locks = True

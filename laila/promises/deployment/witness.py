@@ -68,6 +68,13 @@ class Witness:
         """Let all users of each place write, read each other's values, and take turns at a lock."""
         self._for_each(lambda record: self._use(record, when))
 
+    def refill_own_pools(self) -> None:
+        """Forget what the nodes' own pools have acknowledged, and write new values there."""
+        for record in self._records:
+            if record.place.is_on_one_node:
+                record.values.clear()
+                self._use(record, " after the loss of volumes")
+
     def use_real_directories(self, when: str) -> None:
         """Like `use`, on other files than the copy's own. Applications must be able to use those that exist."""
 

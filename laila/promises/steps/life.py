@@ -26,7 +26,7 @@ from laila.promises.deployment.stand_ins import (
     replica_storage,
     volume_storage,
 )
-from laila.promises.nodes import cluster_pool, has_services, has_usable_store, peer_names
+from laila.promises.nodes import DESTROY_VOLUMES, cluster_pool, has_services, has_usable_store, peer_names
 from laila.promises.session import LailaSession
 from laila.promises.steps import deployment, services
 
@@ -43,6 +43,8 @@ def outlasts_new_containers(session: LailaSession) -> str:
     nodes = session.context.names
     if on_host and (problem := on_host.abandoned_data()):
         session.fail(problem)
+    if any(fault["what"] in DESTROY_VOLUMES for fault in session.context.trial.faults):
+        session.witness.refill_own_pools()
     real = ", ".join(on_host.real_volumes()) if on_host else ""
     with _witnessed(session, event, nodes):
         is_on_real = bool(real) and _starts_on_real_volumes(session, real)

@@ -4,12 +4,16 @@ from __future__ import annotations
 
 import base64
 import itertools
+from types import SimpleNamespace
 
 import pytest
 import yaml
+from kubernetes import client
 
+from laila.errors import DeadlineExceeded
 from laila.lab.drivers.kubernetes.egress_policies import (
     api_access,
+    attempts,
     own_machine,
     post_renderer,
     rules,
@@ -233,3 +237,27 @@ def test_the_hosts_outside_are_listed_without_passwords():
         "s3://backups",
     ]
     assert [one for one in named if Destination.parse("api.example.com:443").includes(one)] == [named[1]]
+
+
+def test_a_pod_that_does_not_show_its_sockets_in_time_spoils_no_run(monkeypatch):
+    asked = []
+
+    def run_to_end(program, timeout, what):
+        asked.append(program)
+        raise DeadlineExceeded(f"waited {timeout} s for {what}")
+
+    monkeypatch.setattr(attempts, "PodProgram", lambda cluster, where, *command, **options: where)
+    monkeypatch.setattr(attempts, "run_to_end", run_to_end)
+    running = client.V1ContainerState(running=client.V1ContainerStateRunning())
+    container = client.V1ContainerStatus(
+        name="app", image="", image_id="", ready=True, restart_count=0, state=running
+    )
+    pod = client.V1Pod(
+        metadata=client.V1ObjectMeta(name="web-0"),
+        spec=client.V1PodSpec(containers=[]),
+        status=client.V1PodStatus(container_statuses=[container]),
+    )
+    cluster = SimpleNamespace(in_background=lambda work: None)
+    pods = SimpleNamespace(listeners=[], cluster=cluster, namespace="copy", all=lambda: [pod])
+    attempts.Attempts(None, pods, lambda pod, destination: False, "lab").look()
+    assert asked == [("copy", "web-0", "app")]

@@ -2,7 +2,7 @@
 
 A dropped connection stays in the state SYN_SENT until its client gives up, and the kernel lists it in /proc/net. The
 lab reads that with `cat` in the pod: every second in Jobs and in pods that have not come up yet, and in all when it is
-asked. So it misses an attempt that ends between two looks, and those of an image without `cat`.
+asked. So it misses an attempt that ends between two looks, and those of a pod that has no `cat` or does not answer.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ import threading
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from laila.errors import LabError
+from laila.errors import DeadlineExceeded, LabError
 from laila.lab.drivers import confinement
 from laila.lab.drivers.base import Driver
 from laila.lab.drivers.kubernetes import pod_status
@@ -106,7 +106,8 @@ class Attempts:
         for status in pod_status.statuses(pod):
             if pod_status.is_running(pod, status.name):
                 where = self._pods.namespace, pod.metadata.name, status.name
-                with contextlib.suppress(LabError):  # it has just ended, or has no `cat`
+                # It has just ended, has no `cat`, or is paused or too busy to answer.
+                with contextlib.suppress(LabError, DeadlineExceeded):
                     program = PodProgram(self._pods.cluster, where, _READ, stdin=False)
                     if output := run_to_end(program, _READ_TIMEOUT, "cat").stdout:
                         return output.decode("ascii", "replace")
