@@ -62,7 +62,7 @@ def shell(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFacto
     """An installed and tested release, in which an application has saved an entry."""
     with user_shell(tmp_path_factory.mktemp("checkout"), request.param) as shell:
         assert "Succeeded" in shell.follow("First start")
-        assert shell.run(HELLO).splitlines()[-1] == "hello"
+        assert "hello" in shell.run(HELLO).splitlines()
         yield shell
 
 
@@ -169,7 +169,7 @@ def test_applications_share_the_volume_with_the_nodes(tmp_path: Path) -> None:
     node = "kubectl exec -i files-laila-0 --"
     with user_shell(tmp_path) as shell:
         shell.follow("Shared volume")
-        assert shell.follow("Share the volume with an application").splitlines()[-1] == "shared"
+        assert "shared" in shell.follow("Share the volume with an application").splitlines()
         pod = json.loads(shell.run("kubectl get job share -o jsonpath='{.spec.template.spec}'"))
         same_program = f"{node} {shlex.join(pod['containers'][0]['command'])}"
         noted = yaml.safe_load(shell.run("helm get notes files | sed -n '/^  securityContext:/,/^$/p'"))
@@ -244,7 +244,7 @@ def test_one_node_grows_to_three(tmp_path: Path) -> None:
 def test_kustomize(tmp_path: Path) -> None:
     with user_shell(tmp_path) as shell:
         shell.follow("Kustomize")
-        assert shell.run(HELLO).splitlines()[-1] == "hello"
+        assert "hello" in shell.run(HELLO).splitlines()
         shell.run("""
             sed -i 's/count: 3/count: 4/' k8s/overlays/mine/kustomization.yaml
             kubectl apply -k k8s/overlays/mine

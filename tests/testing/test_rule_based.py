@@ -1,11 +1,13 @@
 """Workloads with their own operations, rules and model, on real nodes."""
 
 import asyncio
+import io
 import itertools
 import json
 import time
 from functools import partial
 from types import SimpleNamespace
+from urllib.error import HTTPError
 
 import pytest
 
@@ -251,6 +253,26 @@ def test_no_other_exception_hides_a_violation(lab):
     found = verdicts(lab.run(Hidden))
     assert found["in_a_group"] == found["under_a_failed_cleanup"] == "illegal"
     assert found["with_a_broken_message"] == "unknown"
+
+
+def test_the_responses_that_a_workload_raises_are_closed(lab):
+    refusals = {}
+
+    def refuse_once(where):
+        if where not in refusals:
+            refusals[where] = HTTPError("http://gateway", 503, "Service Unavailable", None, io.BytesIO())
+            raise refusals[where]
+
+    class Refused(RuleBasedWorkload):
+        def connect(self):
+            refuse_once("connect")
+
+        @operation
+        def call(self):
+            refuse_once("call")
+
+    lab.run(Refused, clients_on="gateway", clients=1)
+    assert {where: refusal.closed for where, refusal in refusals.items()} == {"connect": True, "call": True}
 
 
 def test_a_replay_can_waive_conditions_but_nothing_else(lab):

@@ -30,6 +30,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, cast
+from urllib.error import HTTPError
 
 from laila.errors import LabError, LailaError
 from laila.lab.checkers.operations import FAIL, OK, UNKNOWN, Op
@@ -285,6 +286,7 @@ class ObjectClient(Client):
             self._keeps_connections |= not lookups.nodes
             self._connected = self._keeps_connections
         except BaseException as error:  # a user's client may raise anything
+            close_responses(error)
             unreachable = error is lookups.error
             returned = (fail if unreachable and not lookups.may_have_sent else unknown)(describe_error(error))
             returned = with_suspicion(returned, error)
@@ -338,6 +340,13 @@ def involved(error: BaseException) -> Iterator[BaseException]:
                 pending += current.exceptions
             if current.__context__ is not None and not current.__suppress_context__:
                 pending.append(current.__context__)
+
+
+def close_responses(error: BaseException) -> None:
+    """Close what an exception of a user's client holds. urllib raises the open response to a failed request."""
+    for one in involved(error):
+        if isinstance(one, HTTPError):
+            one.close()
 
 
 def with_suspicion(

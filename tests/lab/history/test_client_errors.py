@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import math
 import random
 import re
@@ -173,6 +174,20 @@ def test_a_likely_mistake_before_any_fault_ends_the_trial_as_one(
     message = rf"{type(error).__name__}: .* \(test_client_errors.py, line \d+\). This looks like a mistake in the test"
     with pytest.raises(LabError, match=message):
         play(tmp_path, lambda workload, client_id: ObjectClient(Raising(error)))
+
+
+def test_the_response_that_a_client_raises_is_closed(tmp_path: Path) -> None:
+    """Left to the garbage collector, it would warn, and so fail a test that runs with `-W error`."""
+    refusal = HTTPError("http://east", 503, "Service Unavailable", Message(), io.BytesIO())
+
+    def refuses_once(op: Invocation, asked: int) -> bool:
+        if asked == 1:
+            raise refusal
+        return False
+
+    client = Mistaken(refuses_once)
+    play(tmp_path, lambda workload, client_id: ObjectClient(client))
+    assert refusal.closed
 
 
 @pytest.mark.parametrize("url", ["localhost:8000/orders", "http://localhost:None/"])

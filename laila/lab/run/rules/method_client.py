@@ -17,7 +17,16 @@ from laila.lab.checkers.operations import OK
 from laila.lab.checkers.rules import MISTAKE, to_json
 from laila.lab.checkers.verdict import SOMETIMES
 from laila.lab.history.client_errors import in_code
-from laila.lab.run.client import ClientResult, describe_error, fail, involved, ok, unknown, with_suspicion
+from laila.lab.run.client import (
+    ClientResult,
+    close_responses,
+    describe_error,
+    fail,
+    involved,
+    ok,
+    unknown,
+    with_suspicion,
+)
 from laila.lab.run.node import Nodes
 from laila.lab.run.rules.definition import ClientState, RuleBasedWorkload, current_client
 from laila.lab.workloads.base import Invocation
@@ -63,12 +72,14 @@ class MethodClient:
                 state.connection = self._call(workload.connect)
                 state.connected = True
         except Exception as error:  # the operation itself has not begun
+            close_responses(error)
             if invocation.op != SETUP:  # which may create what `connect` needs
                 return with_suspicion(fail(describe_error(error)), error, self._doubt)
         method = getattr(workload, invocation.op.removesuffix("()"))
         try:
             returned = self._call(method, **invocation.fields)
         except BaseException as error:  # a user's method may raise anything
+            close_responses(error)
             assertion = next(filter(_is_assertion, involved(error)), None)
             if assertion is not None and invocation.op not in (SETUP, TEARDOWN):
                 return ClientResult(OK, error=_message(assertion))
