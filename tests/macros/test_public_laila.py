@@ -92,7 +92,7 @@ def test_pools_in_servers_take_the_public_arguments(monkeypatch: pytest.MonkeyPa
         data.S3Pool(bucket_name="b", endpoint_url="http://s3:9", region_name="r", **login) as s3,
     ):
         assert ("cache:1234" in redis.place, redis.name) == (True, "hot")
-        assert (s3.bucket, s3.backend._login, s3.backend._options) == (
+        assert (s3.bucket, s3.backend.objects._login, s3.backend.objects._options) == (
             "b",
             ("k", "a/b+c"),
             {"endpoint": "http://s3:9", "region": "r"},

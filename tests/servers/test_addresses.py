@@ -107,7 +107,7 @@ def test_user_and_password_as_arguments() -> None:
     """Any password: in an address, @ and % have to be quoted."""
     login = ("me", "a@b/c%41+d")
     with S3Pool("s3://bucket/prefix", login=login) as pool:
-        assert (pool.backend._login, pool.bucket) == (login, "bucket")
+        assert (pool.backend.objects._login, pool.bucket) == (login, "bucket")
     for kind, url in ((PostgresPool, "postgresql://127.0.0.1:1/db"), (RedisPool, "redis://127.0.0.1:1/0")):
         with kind(url, login=login, timeout=0.5) as pool:
             assert "127.0.0.1:1" in repr(pool)
