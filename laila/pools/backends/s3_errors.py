@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from http import HTTPStatus
 from typing import Any, NamedTuple
 
@@ -52,6 +53,22 @@ def request_errors() -> tuple[type[Exception], ...]:
     from botocore.exceptions import BotoCoreError, ClientError
 
     return BotoCoreError, ClientError, OSError, RuntimeError
+
+
+def abort_upload(client: Any, **upload: str) -> None:
+    """Discard the parts of an upload that has failed. Errors are logged, so that they do not hide why it failed."""
+    try:
+        client.abort_multipart_upload(**upload)
+    except request_errors() as error:
+        if code_of(error) == "NoSuchUpload":  # the server has ended it already
+            return
+        logging.getLogger("laila").warning(
+            "laila: the parts of a failed upload may still take up space in s3://%s/%s (%s); "
+            "a lifecycle rule with AbortIncompleteMultipartUpload removes them",
+            upload["Bucket"],
+            upload["Key"],
+            code_of(error) or type(error).__name__,  # the message may quote credentials
+        )
 
 
 def code_of(error: BaseException) -> str:

@@ -77,8 +77,9 @@ class S3Files(Closable):
             yield upload
             upload.complete()
         except BaseException:
-            with contextlib.suppress(StorageError):  # the bucket's own rules remove incomplete uploads
-                upload.request("abort_multipart_upload")
+            s3_errors.abort_upload(
+                self._client, Bucket=self._bucket, Key=self._prefix + name, UploadId=upload_id
+            )
             raise
 
     @cached_property

@@ -115,8 +115,7 @@ class S3Objects:
                 client.complete_multipart_upload(**upload, **condition, MultipartUpload={"Parts": parts})
             )
         except BaseException:
-            with contextlib.suppress(Exception):  # the bucket's own rules remove incomplete uploads
-                again.abort_multipart_upload(**upload)
+            s3_errors.abort_upload(again, **upload)
             raise
 
     def delete(self, name: str, condition: dict[str, str]) -> bool:

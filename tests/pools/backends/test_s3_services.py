@@ -167,6 +167,32 @@ def test_a_file_with_too_many_parts_is_refused_with_the_reason(service, monkeypa
         assert files.names() == []
 
 
+def write_entry(url):
+    with S3Pool(url) as pool:
+        pool.put("k", record(bytes(6 * MIB)))
+
+
+def write_file(url):
+    with S3Files(url) as files, files.create("backup", print) as write:
+        write(b"whole")
+
+
+@pytest.mark.parametrize("write", [write_entry, write_file])
+@pytest.mark.parametrize(("answer", "warnings"), [((403, "AccessDenied"), 1), ((404, "NoSuchUpload"), 0)])
+def test_parts_that_a_failed_upload_leaves_are_reported(
+    service, monkeypatch, caplog, write, answer, warnings
+):
+    def refuse(request):
+        if "uploadId" not in request.query:
+            return None
+        return answer if request.method == "DELETE" else (400, "InvalidPart")
+
+    monkeypatch.setattr(s3_objects, "PART", 5 * MIB)
+    with pytest.raises(StorageError, match="InvalidPart"):
+        write(service(refuse))
+    assert caplog.text.count(f"may still take up space in s3://{BUCKET}/") == warnings
+
+
 @pytest.fixture
 def aws_files(tmp_path, monkeypatch):
     for name in ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_PROFILE"):
