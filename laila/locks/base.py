@@ -420,9 +420,19 @@ class Lock(_BlockManager):
             raise
 
     def _acquire(self, deadline: Deadline, shared: bool, purpose: str) -> Hold | None:
-        service = self.service
-        acquire = partial(self._acquire_despite_outage, deadline, shared, purpose)
-        return run_logged(service._call_log, service._verb, self.name, acquire)
+        hold: Hold | None = None
+
+        def acquire() -> None:
+            nonlocal hold
+            hold = self._acquire_despite_outage(deadline, shared, purpose)
+
+        try:
+            run_logged(self.service._call_log, self.service._verb, self.name, acquire)
+            return hold
+        except BaseException:  # such as Ctrl-C after the grant, while the call is logged
+            if hold is not None:
+                hold.release()
+            raise
 
     def _acquire_despite_outage(self, deadline: Deadline, shared: bool, purpose: str) -> Hold | None:
         """Ask the service, and again during an outage for its `max_outage`, or for a timeout of the caller's own."""

@@ -18,6 +18,7 @@ import laila
 from laila import constant
 from laila.net.transport.link import Link
 from laila.net.transport.tls import TlsStream
+from laila.system import call_log
 from tests.support.effort import amount
 from tests.support.waiting import wait_until
 
@@ -193,6 +194,23 @@ def test_an_exception_at_any_line_reaches_the_program_and_blocks_nothing(
             with noted(line):
                 work()
     assert interruptions > len(lines) / 2
+
+
+@pytest.mark.parametrize("store", ["node"], indirect=True)
+def test_an_exception_while_a_granted_lock_is_logged_leaves_it_free(store, on_signal):
+    def interrupt(*_):
+        raise TimeLimit
+
+    on_signal(interrupt)
+    with store.connect() as connection:
+        work = locks(connection)
+        lines = [line for line in lines_of(work) if line[0] == call_log.__file__]
+        assert lines
+        for line in lines:
+            with suppress(TimeLimit):
+                at_line(line, work, [])
+            with noted(line):
+                work()
 
 
 @pytest.mark.parametrize("calls", [entries, locks, artifacts, tasks])
