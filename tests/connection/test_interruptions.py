@@ -38,10 +38,16 @@ def on_signal():
     signal.signal(signal.SIGUSR1, former)
 
 
+def opens_finally(file, line):
+    before = (linecache.getline(file, number).strip() for number in range(line - 1, 0, -1))
+    return next((text for text in before if not text.startswith(("try:", "#"))), "") == "finally:"
+
+
 def traced(call, on_line):
     """Make a call, and pass each of laila's lines to a function before it runs.
 
-    Python handles no signal at a bare `try:`, nor between the end of a `with` block and its exit.
+    Python handles no signal at a bare `try:`, before the first statement of a `finally` block, or between the end of a
+    `with` block and its exit.
     """
     entered = set()
 
@@ -54,7 +60,7 @@ def traced(call, on_line):
             place = frame, frame.f_lineno
             if text.startswith("with ") and place in entered:
                 entered.remove(place)
-            elif not text.startswith("try:"):
+            elif not (text.startswith("try:") or opens_finally(code.co_filename, frame.f_lineno)):
                 if text.startswith("with "):
                     entered.add(place)
                 on_line((code.co_filename, frame.f_lineno))
