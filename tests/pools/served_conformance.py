@@ -60,8 +60,6 @@ class ServedPoolConformance(SharedPoolConformance):
     client: ClassVar[str]
     """The module of the client library."""
     extra: ClassVar[str]
-    keeps: ClassVar[bool]
-    """Whether the test server has its data again after a restart."""
     secret: ClassVar[str]
     kills = amount(2, 4)
     each_counts = amount(5, 15)
@@ -166,9 +164,8 @@ class ServedPoolConformance(SharedPoolConformance):
             own.start()
             # The first thing: nothing has noticed the new server yet.
             assert pool.swap("new", None, record(b"new"))
-            assert pool.count() == (6 if self.keeps else 1)
-            if self.keeps:
-                assert content(pool.get("k3")) == content(writer.of_round(3))
+            assert pool.count() == 6
+            assert content(pool.get("k3")) == content(writer.of_round(3))
 
     def test_connections_that_ended_while_idle_do_not_show(self, own: Any) -> None:
         """A server that came back before anybody asked: no operation fails."""

@@ -41,7 +41,6 @@ class TestPostgresPool(ServedPoolConformance):
     server_class = DurablePostgresServer
     client = "psycopg"
     extra = "postgres"
-    keeps = True
     secret = PASSWORD
 
     @pytest.fixture(autouse=True)

@@ -31,7 +31,6 @@ class TestRedisPool(ServedPoolConformance):
     server_class = RedisServer
     client = "redis"
     extra = "redis"
-    keeps = True
     secret = PASSWORD
 
     def protected(self) -> tuple[Any, str, str]:

@@ -16,6 +16,7 @@ from tests.locks.servers import PASSWORD
 from tests.pools.pool_conformance import content, record
 from tests.pools.proxies import MovingAddress
 from tests.pools.s3_server import BUCKET, S3Server, shared_server
+from tests.pools.seaweedfs import SeaweedServer
 from tests.pools.served_conformance import ServedPoolConformance
 from tests.support.effort import amount
 from tests.support.waiting import wait_until
@@ -50,20 +51,15 @@ class Front(MovingAddress):
 class TestS3Pool(ServedPoolConformance):
     kind = "s3"
     atomic_batches = False
-    server_class = S3Server
+    server_class = SeaweedServer  # moto would come back blank, and be refused as another store
     client = "botocore"
     extra = "s3"
-    keeps = False
     secret = PASSWORD
     kills = amount(1, 2)
     each_counts = amount(2, 4)
     entries_each = amount(4, 10)
     many = amount(10, 100)
 
-    # It starts moto's server three times, and the test before it shows one restart.
-    test_connections_that_ended_while_idle_do_not_show = amount(
-        None, ServedPoolConformance.test_connections_that_ended_while_idle_do_not_show
-    )
     test_a_swap_without_an_answer_says_that_it_may_have_been_done = (
         None  # there the look before it has no answer
     )
