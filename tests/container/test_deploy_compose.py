@@ -203,7 +203,7 @@ def test_a_copy_of_app_publishes_its_port_and_builds_nothing(operator: Operator,
     config["services"]["web"] = config["services"]["app"] | own
     del config["services"]["web"]["profiles"]
     path.write_text(yaml.safe_dump(config))
-    operator.run(f"export COMPOSE_FILE=compose/{file}.yaml; touch compose/app-credential.txt")
+    operator.run(f"export COMPOSE_FILE=compose/{file}.yaml; touch compose/{{app,write}}-credential.txt")
     web = json.loads(operator.run("docker compose config --format json"))["services"]["web"]
     assert "build" not in web
     assert not web["healthcheck"].get("disable"), "Compose 2 would fail `up --wait`"

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
 import re
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -40,7 +39,7 @@ def container(request: pytest.FixtureRequest, engine: Any, tmp_path: Path) -> It
         ports={"7400/tcp": ("127.0.0.1", None)},
         volumes=[f"{secret}:/run/secrets/laila_secret:ro"],
         environment={
-            "LAILA_POOLS": "one=sqlite:/var/lib/laila/one,two=sqlite:/var/lib/laila/two",
+            "LAILA_POOLS": "alpha=memory,one=sqlite:/var/lib/laila/one,two=sqlite:/var/lib/laila/two",
             "LAILA_LIMITS": ",".join([*request.param, "dead_after=300", "request_timeout=300"]),
         },
     )
@@ -63,12 +62,13 @@ def peak(container: Any) -> int:
 
 def fill(peer: Peer) -> None:
     """Fill the memory pool with the smallest entries, whose overhead is the largest."""
-    for batch in itertools.count():
+    for batch in range(MEMORY // (10_000 * 100)):  # no entry takes under 100 bytes
         keys = [f"{batch:018}{number:018}" for number in range(10_000)]
         if refusal := memorize("small entries", "alpha", keys, constant(0).record).send(peer, None):
             assert isinstance(refusal, LimitExceeded)
             assert refusal.limit == "max_bytes"
             return
+    pytest.fail("the pool has no limit")
 
 
 def test_the_limits_fit_the_container(container: Any) -> None:
