@@ -27,6 +27,8 @@ REPLICAS = "replica_consistency"
 AGENTS = "artifacts_and_agents"
 ADDRESS = "one_address"
 TEAM = "a_teams_applications"
+SMOKE = (PEERING, LOCKING, REPLICAS)
+"""The promises that come first. A plain `./tools/test` checks only these."""
 
 
 @dataclass(frozen=True)
@@ -69,17 +71,19 @@ DEPLOYMENTS = (
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     promise = metafunc.definition.path.stem.removeprefix("test_")
     parameters = [
-        pytest.param(deployment, id=deployment.name, marks=marks_of(deployment))
+        pytest.param(deployment, id=deployment.name, marks=marks_of(deployment, promise))
         for deployment in DEPLOYMENTS
         if promise in deployment.promises
     ]
     metafunc.parametrize("deployment", parameters)
 
 
-def marks_of(deployment: Deployment) -> list[pytest.MarkDecorator]:
+def marks_of(deployment: Deployment, promise: str) -> list[pytest.MarkDecorator]:
     if deployment.driver == "kubernetes":
         return [pytest.mark.real, pytest.mark.kubernetes, pytest.mark.xdist_group(deployment.name)]
-    marks = [pytest.mark.real, pytest.mark.smoke, pytest.mark.long]
+    marks = [pytest.mark.real, pytest.mark.long]
+    if promise in SMOKE:
+        marks.append(pytest.mark.smoke)
     if deployment.driver == "process":
         return [*marks, pytest.mark.xdist_group(deployment.name)]
     return [*marks, pytest.mark.container, pytest.mark.xdist_group(f"container {deployment.name}")]
