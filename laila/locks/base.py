@@ -20,6 +20,7 @@ lines to connect it, and in return can be read without two further base classes.
 from __future__ import annotations
 
 import math
+import weakref
 from _thread import LockType, allocate_lock
 from abc import ABC, abstractmethod
 from collections.abc import Coroutine
@@ -255,9 +256,17 @@ class Hold(ABC):
 
     async def release_async(self) -> None:
         """Release the lock without blocking the event loop. A cancelled call still releases."""
-        if not self._released.locked():
-            self._unregister()  # a cancelled task may ask again before the release has ended
-            await in_thread(partial(clean_up_briefly, self.release) if is_interrupted() else self.release)
+        import asyncio
+
+        try:
+            if not self._released.locked():
+                self._unregister()  # a cancelled task may ask again before the release has ended
+                await in_thread(partial(clean_up_briefly, self.release) if is_interrupted() else self.release)
+        except asyncio.CancelledError:  # the thread goes on
+            raise
+        except BaseException:  # as in `release`
+            self._abandon()
+            raise
 
     def _orphan(self) -> None:
         """Mark this copy as lost in a forked child: the parent holds the lock. Sends nothing to the backend."""
@@ -281,6 +290,16 @@ class Hold(ABC):
         mode = "shared" if self.shared else "exclusive"
         state = "lost" if self._loss else "released" if self._released.locked() else "held"
         return f"<{type(self).__name__} {self.name!r} {mode} token={self.token} {state}>"
+
+
+class _Grant:
+    """Keeps a hold from the moment of its grant, because a signal handler can raise before the caller has it."""
+
+    hold: Hold | None = None
+
+    def release(self) -> None:
+        if self.hold is not None:
+            self.hold.release()
 
 
 class _BlockManager(ABC):
@@ -318,9 +337,10 @@ class _BlockManager(ABC):
         self._ending_hold(block).release()
 
     def _exit_async(self, block: Block | None) -> Coroutine[Any, Any, None]:
-        hold = self._ending_hold(block)
-        hold._block = None  # the block ends before the coroutine runs
-        return hold.release_async()
+        release = self._ending_hold(block).release_async()
+        if block is not None:
+            block.exit = weakref.ref(release)  # Python drops `__aexit__` before it runs the coroutine
+        return release
 
     __exit__ = BlockExit(_exit)
     __aexit__ = BlockExit(_exit_async)
@@ -410,29 +430,20 @@ class Lock(_BlockManager):
         deadline = Deadline(timeout, None, self.service.clock)
         owner = current_owner()
         self._check_request(owner, purpose, deadline.timeout != 0)
-        hold = None
+        grant = _Grant()
         try:
-            hold = self._acquire(deadline, shared, purpose)
+            hold = self._acquire(grant, deadline, shared, purpose)
             return None if hold is None else self._register(hold, owner, block)
         except BaseException:  # such as Ctrl-C: the caller will never get this hold
-            if hold is not None:
-                hold.release()
+            grant.release()
             raise
 
-    def _acquire(self, deadline: Deadline, shared: bool, purpose: str) -> Hold | None:
-        hold: Hold | None = None
-
+    def _acquire(self, grant: _Grant, deadline: Deadline, shared: bool, purpose: str) -> Hold | None:
         def acquire() -> None:
-            nonlocal hold
-            hold = self._acquire_despite_outage(deadline, shared, purpose)
+            grant.hold = self._acquire_despite_outage(deadline, shared, purpose)
 
-        try:
-            run_logged(self.service._call_log, self.service._verb, self.name, acquire)
-            return hold
-        except BaseException:  # such as Ctrl-C after the grant, while the call is logged
-            if hold is not None:
-                hold.release()
-            raise
+        run_logged(self.service._call_log, self.service._verb, self.name, acquire)
+        return grant.hold
 
     def _acquire_despite_outage(self, deadline: Deadline, shared: bool, purpose: str) -> Hold | None:
         """Ask the service, and again during an outage for its `max_outage`, or for a timeout of the caller's own."""
@@ -468,9 +479,10 @@ class Lock(_BlockManager):
         self._check_request(owner, purpose, False)
         cancelled = self.service.clock.event()
         deadline = Deadline(timeout, cancelled, self.service.clock)
+        grant = _Grant()
 
         def work() -> Hold:
-            hold = self._acquire(deadline, shared, purpose)
+            hold = self._acquire(grant, deadline, shared, purpose)
             if hold is None:
                 raise self._timeout_error(timeout)
             return hold
@@ -485,10 +497,16 @@ class Lock(_BlockManager):
                 "waiting for it; try again later, or use a longer timeout"
             ) from None
         try:
-            hold = await in_thread(work, cancel=cancelled.set, discard=Hold.release)
-        finally:
-            places.release()
-        return self._register(hold, owner, block)
+            try:
+                hold = await in_thread(work, cancel=cancelled.set, discard=Hold.release)
+            finally:
+                places.release()
+            return self._register(hold, owner, block)
+        except asyncio.CancelledError:  # `in_thread` discards the hold, without blocking the loop
+            raise
+        except BaseException:  # as in `_try_for`
+            grant.release()
+            raise
 
     def hold(
         self, timeout: float | EllipsisType | None = ..., *, shared: bool = False, purpose: str = ""

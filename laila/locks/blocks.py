@@ -26,7 +26,8 @@ class Block:
     """One run of a `with` statement."""
 
     __slots__ = ("exit", "hold")
-    exit: weakref.ref[partial[Any]]
+    exit: weakref.ref[Any]
+    """Lives for as long as the block runs: its `__exit__`, or at the end of `async with` the coroutine of that."""
 
     def __init__(self) -> None:
         self.hold: Any = None

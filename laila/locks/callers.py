@@ -234,13 +234,13 @@ async def in_thread[T](
             discard(done.result())
 
     thread = threading.Thread(target=run, name="laila-lock", daemon=True)
-    if cancel is None:
-        thread.start()
-    else:
-        async with turns(_STARTS, 1):  # a start takes a while, so the loop's other tasks run between two
-            await asyncio.sleep(0)
-            thread.start()
     try:
+        if cancel is None:
+            thread.start()
+        else:
+            async with turns(_STARTS, 1):  # a start takes a while, so the loop's other tasks run between two
+                await asyncio.sleep(0)
+                thread.start()
         result = await asyncio.wrap_future(done)
     except BaseException:
         if not done.done() or done.exception() is None:  # else the work itself raised this

@@ -1,5 +1,6 @@
 """An exception at any line of a call reaches the program, and leaves the connection usable."""
 
+import asyncio
 import itertools
 import linecache
 import random
@@ -18,6 +19,7 @@ import laila
 from laila import constant
 from laila.net.transport.link import Link
 from laila.net.transport.tls import TlsStream
+from laila.net.wire import messages
 from laila.system import call_log
 from tests.support.effort import amount
 from tests.support.waiting import wait_until
@@ -43,8 +45,9 @@ def opens_finally(file, line):
     return next((text for text in before if not text.startswith(("try:", "#"))), "") == "finally:"
 
 
-def traced(call, on_line):
-    """Make a call, and pass each of laila's lines to a function before it runs.
+@contextmanager
+def tracing(on_line):
+    """Pass each of laila's lines to a function before it runs.
 
     Python handles no signal at a bare `try:`, before the first statement of a `finally` block, or between the end of a
     `with` block and its exit.
@@ -68,7 +71,7 @@ def traced(call, on_line):
 
     sys.settrace(trace)
     try:
-        call()
+        yield
     finally:
         sys.settrace(None)
         entered.clear()
@@ -77,19 +80,25 @@ def traced(call, on_line):
 def lines_of(call):
     lines = set()
     for _ in range(5):
-        traced(call, lines.add)
+        with tracing(lines.add):
+            call()
     return sorted(lines)
 
 
-def at_line(line, call, sent):
-    """Make a call, and send a signal when it first reaches a line. `sent` then gets that line."""
+def signal_at(line, sent):
+    """Send a signal when the block first reaches a line. `sent` then gets that line."""
 
     def on_line(reached):
         if reached == line and not sent:
             sent.append(line)
             signal.raise_signal(signal.SIGUSR1)
 
-    traced(call, on_line)
+    return tracing(on_line)
+
+
+def at_line(line, call, sent):
+    with signal_at(line, sent):
+        call()
 
 
 @contextmanager
@@ -217,6 +226,54 @@ def test_an_exception_while_a_granted_lock_is_logged_leaves_it_free(store, on_si
                 at_line(line, work, [])
             with noted(line):
                 work()
+
+
+@pytest.mark.parametrize("store", ["node"], indirect=True)
+@pytest.mark.filterwarnings(
+    "ignore:coroutine .* was never awaited"
+)  # the exception may come just before the `await`
+def test_an_exception_at_any_line_of_async_with_leaves_the_lock_free(store, on_signal):
+    def interrupt(*_):
+        raise TimeLimit
+
+    async def work():
+        async with connection.lock("of a task", timeout=8, ttl=600):
+            pass
+
+    async def interrupt_each_line():
+        await work()
+        lines = set()
+        with tracing(lines.add):
+            await work()
+        interruptions = 0
+        for line in sorted(lines):
+            try:
+                with signal_at(line, []):
+                    await work()
+            except TimeLimit:
+                interruptions += 1
+            with noted(line):
+                await work()
+        assert interruptions > len(lines) / 2
+
+    on_signal(interrupt)
+    with store.connect() as connection:
+        asyncio.run(interrupt_each_line())
+
+
+def test_an_exception_while_an_answer_is_decoded_is_not_blamed_on_the_node(on_signal):
+    def interrupt(*_):
+        raise TimeLimit
+
+    def decode():
+        messages.unpack(b"\x01")
+
+    on_signal(interrupt)
+    lines = lines_of(decode)
+    assert lines
+    for line in lines:
+        with pytest.raises(TimeLimit):
+            at_line(line, decode, [])
 
 
 @pytest.mark.parametrize("calls", [entries, locks, artifacts, tasks])
