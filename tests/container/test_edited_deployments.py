@@ -201,7 +201,6 @@ MISTAKES = {
     own_volume: ("shared-volume", "file locking +FAILED +node3 has a volume of its own at /mnt/shared"),
     nothing_shared: ("shared-volume", "file locking +FAILED +node1 has a volume of its own"),
     read_only: ("shared-volume", "file locking +FAILED +on node2, .* it is mounted read-only"),
-    on_tmpfs: ("replicated", "replica consistency +FAILED +the replica of node1 is on tmpfs"),
     in_the_container: (
         "replicated",
         "replica consistency +FAILED +the replica of node2 is on the container's",
@@ -220,6 +219,13 @@ def test_a_mistake_is_named_in_the_verdict(edit: Edit, tmp_path: Path) -> None:
     code, output = check(name, edit, tmp_path)
     assert code == 1, output
     assert re.search(verdict, " ".join(output.split())), output
+
+
+@pytest.mark.thorough
+def test_nodes_on_tmpfs_refuse_to_start_and_the_verdict_says_why(tmp_path: Path) -> None:
+    code, output = check("replicated", on_tmpfs, tmp_path)
+    assert code == 2, output
+    assert re.search(r"UNKNOWN: start nodes.*\(tmpfs\) is erased .* put it on a volume", output), output
 
 
 def limit_memory(mib: int) -> Edit:
@@ -308,8 +314,18 @@ def credential_in_a_directory(table: Table, directory: Path) -> None:
     )
 
 
+def secret_in_a_directory(table: Table, directory: Path) -> None:
+    (directory / "keys").mkdir()
+    write_secret(directory / "keys/secret.txt", SECRET)
+    for name in ("node1", "node2", "node3"):
+        node = table["services"][name]
+        node["secrets"] = []
+        node["volumes"].append("./keys:/keys:ro")
+        node["environment"] |= {"LAILA_SECRET_FILE": "/keys/secret.txt"}
+
+
 @pytest.mark.thorough
-@pytest.mark.parametrize("edit", [own_log_collector, credential_in_a_directory])
+@pytest.mark.parametrize("edit", [own_log_collector, credential_in_a_directory, secret_in_a_directory])
 def test_a_sound_edit_passes_the_steps(edit: Edit, tmp_path: Path) -> None:
     trial = "--workloads", "peering", "--faults", "none", "--settle", "0"
     code, output = check("replicated", edit, tmp_path, *trial, promises=[])

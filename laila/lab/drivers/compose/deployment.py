@@ -141,7 +141,8 @@ class ComposeDeployment(Deployment):
     def read(self, application: Application, path: str) -> str:
         def fetch() -> bytes:
             with suppress(self._engine.errors.NotFound):
-                return containers.fetch(self._project.container(application.key), path)[1] or b""
+                container = self._project.container(application.key)
+                return containers.read_file(self._engine.client, container, path, self._engine.labels())
             return b""
 
         return decode(self._engine.request(f"read {path} of {application.key}", fetch), "replace")

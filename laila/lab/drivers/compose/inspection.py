@@ -5,7 +5,7 @@ from __future__ import annotations
 from laila.errors import LabError
 from laila.lab.drivers.capabilities import Capability
 from laila.lab.drivers.compose.services import environment_of
-from laila.lab.drivers.docker.containers import fetch
+from laila.lab.drivers.docker import containers
 from laila.lab.drivers.docker.nodes import ContainerDriver
 
 
@@ -33,8 +33,11 @@ class Inspection(Capability):
     def read_file(self, name: str, path: str) -> bytes:
         """Return a file of the container; nothing if the path is not a regular file."""
         container = self._driver.container(name)
-        _, data = self._driver.engine.request(f"read {path} of {name}", lambda: fetch(container, path))
-        return data or b""
+        engine = self._driver.engine
+        return engine.request(
+            f"read {path} of {name}",
+            lambda: containers.read_file(engine.client, container, path, engine.labels()),
+        )
 
     def uses_host_network(self, name: str) -> bool:
         """Whether the node's loopback interface is that of its host."""

@@ -15,7 +15,7 @@ import socket
 import struct
 import tarfile
 from collections.abc import Mapping, Sequence
-from pathlib import Path
+from pathlib import Path, PurePosixPath
 from typing import Any
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
@@ -227,6 +227,29 @@ def fetch(container: Any, path: str) -> tuple[tarfile.TarInfo, bytes | None]:
         info = packed.getmembers()[0]  # the path itself; the files of a directory follow it
         file = packed.extractfile(info) if info.isfile() else None
         return info, None if file is None else file.read()
+
+
+def read_file(engine: Any, container: Any, path: str, labels: Mapping[str, str]) -> bytes:
+    """Return a file of a container; nothing if the path is not a regular file. Raises the SDK's errors.
+
+    Docker 28.5 copies nothing from a container that has a file mounted inside a read-only directory. So such a file is
+    read from a temporary container that has only this mount, and never starts.
+    """
+    mounts = {PurePosixPath(mount["Destination"]): mount for mount in container.attrs.get("Mounts") or []}
+    target = PurePosixPath(path)
+    if target not in mounts or all(mounts[above]["RW"] for above in target.parents if above in mounts):
+        return fetch(container, path)[1] or b""
+    helper = engine.containers.create(
+        container.attrs["Image"],
+        entrypoint=["never-started"],
+        mounts=[{"Type": "bind", "Source": mounts[target]["Source"], "Target": path, "ReadOnly": True}],
+        labels=dict(labels),
+        network_mode="none",
+    )
+    try:
+        return fetch(helper, path)[1] or b""
+    finally:
+        helper.remove(force=True, v=True)
 
 
 def on_volume(container: Any, directory: str) -> bool:
