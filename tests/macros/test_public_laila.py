@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import importlib
 import json
+import re
 import subprocess
 from dataclasses import dataclass
 from pathlib import Path
@@ -28,8 +29,8 @@ def test_the_tutorials_run_verbatim_and_the_page_has_their_table() -> None:
     rows = json.loads(done.stdout)
     assert [row["output"] for row in rows if row["required"] and row["error"]] == []
     page = (ROOT / "docs/reference/coming-from.md").read_text()
-    for row in rows:
-        assert (f" {row['number']} {row['title']}" in page) == bool(row["error"]), row
+    listed = page.partition("laila lacks:")[2].partition("The other")[0]
+    assert set(re.findall(r"\b\d+[a-z]?\b", listed)) == {row["number"] for row in rows if row["error"]}
     assert f"The other {sum(not row['error'] for row in rows)} run" in page
 
 
