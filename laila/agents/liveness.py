@@ -24,7 +24,6 @@ a dead agent look alive, or vice versa. The keys of agents and their results do 
 
 from __future__ import annotations
 
-import contextlib
 import math
 import os
 import re
@@ -48,6 +47,7 @@ from laila.system.files.revalidation import MISSING, list_current
 from laila.system.records import later_release
 from laila.system.runtime.clock import SYSTEM, Clock
 from laila.system.runtime.forks import unlocked_in_child
+from laila.system.runtime.interrupts import ignoring
 
 RESOLUTION = 50
 """Milliseconds: a value is published only when it is at least this much later than the current one."""
@@ -230,7 +230,7 @@ class VolumeClock(AgentClock):
             self._stopped_for = max(0, (_kernel_time() - created) // 1_000_000)
             return
         self._unconfirmed = -1
-        with contextlib.suppress(OSError):  # a read-only volume: its current time cannot be read
+        with ignoring(OSError):  # a read-only volume: its current time cannot be read
             stopped_for = (self._volume_time() - created) // 1_000_000
             self._unconfirmed = 0 if -_MAX_SKEW < stopped_for < 0 else stopped_for
 
@@ -247,7 +247,7 @@ class VolumeClock(AgentClock):
 
     def _sweep(self, before: int) -> None:
         """Remove values below `before`. The last value stays for readers that are listing the directory."""
-        with contextlib.suppress(OSError):  # an old value does no harm
+        with ignoring(OSError):  # an old value does no harm
             for path in self._directory.iterdir():
                 if 0 < _value_of(path.name) < before:
                     path.unlink()

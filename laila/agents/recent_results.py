@@ -6,11 +6,11 @@ result. A line has the publisher's status byte, as a row in a pool does, so that
 
 from __future__ import annotations
 
-import contextlib
 import os
 from pathlib import Path
 
 from laila.system.files.durable_files import closing, open_shared
+from laila.system.runtime.interrupts import ignoring
 
 _MAX_SIZE = 1 << 20
 """The size at which the journal is removed, and begins again."""
@@ -20,7 +20,7 @@ _FLAGS = os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC
 def record_result(journal: Path, task_id: str, status_byte: int) -> None:
     """Append a line. That is atomic only among the processes of one kernel."""
     with (
-        contextlib.suppress(OSError),
+        ignoring(OSError),
         closing(open_shared(journal, os.O_WRONLY | os.O_APPEND | _FLAGS)) as file,
     ):
         os.write(file, f"\n{status_byte}/{task_id}/".encode())  # a full disk may cut it short
@@ -35,14 +35,14 @@ class RecentResults:
         self._journal = journal
         self._inode: int | None = None
         self._offset = 0
-        with contextlib.suppress(OSError):  # then the lines before the first call are missed
+        with ignoring(OSError):  # then the lines before the first call are missed
             os.close(open_shared(journal, os.O_RDONLY | _FLAGS))
         self(0)
 
     def __call__(self, status_byte: int) -> list[str]:
         """Return the tasks that were finished with this status byte since the last call."""
         data = b""
-        with contextlib.suppress(OSError), closing(os.open(self._journal, os.O_RDONLY | _FLAGS)) as file:
+        with ignoring(OSError), closing(os.open(self._journal, os.O_RDONLY | _FLAGS)) as file:
             status = os.fstat(file)
             # Another file may be from a backup, and name tasks that were removed since.
             if status.st_ino == self._inode and status.st_size > self._offset:

@@ -60,6 +60,7 @@ from laila.system.files.durable_files import (
     sync_directory,
 )
 from laila.system.name_rules import check_name
+from laila.system.runtime.interrupts import ignoring
 
 log = logging.getLogger("laila.agents")
 ABANDONED_AFTER = 3_600_000
@@ -197,7 +198,7 @@ class AgentFiles(StoreDirectory):
     def sweep(self) -> None:
         """Remove the unfinished files of dead writers, and the reused ones, which are written again on demand."""
         oldest = self._now() - ABANDONED_AFTER
-        with contextlib.suppress(OSError):  # the next sweep tries again
+        with ignoring(OSError):  # the next sweep tries again
             for path in self.new.iterdir():
                 is_abandoned = path.name[:15].isdigit() and int(path.name[:15]) < oldest
                 if is_abandoned or path.suffix == REUSED_SUFFIX:
@@ -236,7 +237,7 @@ class FencedHold(Closable):
         self._files.require()
         self.check(path)
         check()
-        with contextlib.suppress(OSError):  # other users may read the old file; or there is none
+        with ignoring(OSError):  # other users may read the old file; or there is none
             file.path.chmod(stat.S_IMODE(file.path.stat().st_mode | path.stat().st_mode))
         with reported(f"publish {path}"):
             file.publish(path, rename=self._hold.staging.replace)

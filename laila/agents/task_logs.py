@@ -16,7 +16,6 @@ ends, and is void in any other.
 
 from __future__ import annotations
 
-import contextlib
 import hashlib
 import itertools
 import os
@@ -35,6 +34,7 @@ from laila.system.files.durable_files import reported, sync_directory
 from laila.system.files.reserve import is_full
 from laila.system.files.revalidation import SMB
 from laila.system.runtime.clock import Clock
+from laila.system.runtime.interrupts import ignoring
 
 _TOMBSTONE = b"laila: this task is being removed\n"
 _VOID = b"laila: this record was withdrawn\n"
@@ -199,7 +199,7 @@ class VolumeTaskLogs(TaskLogs):
             self._files.require()
             # Opening a directory makes a network file system revalidate it with the server. Looking up a name in it
             # may be answered from the client's cache.
-            with contextlib.suppress(OSError):  # reading the directory next reports the error
+            with ignoring(OSError):  # reading the directory next reports the error
                 os.close(os.open(self._results, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC))
             return list(self.read(task_id)), self.public_result(task_id)
 
@@ -303,7 +303,7 @@ class VolumeTaskLogs(TaskLogs):
             except FileExistsError:
                 return False
             except OSError:  # the source was swept or has too many names, or the volume has no hard links
-                with contextlib.suppress(OSError):
+                with ignoring(OSError):
                     source.unlink()
             else:
                 return True

@@ -39,6 +39,7 @@ from laila.system.files.durable_files import TEMPORARY, fsync, hand_over, report
 from laila.system.files.maps import map_file
 from laila.system.files.mounts import mount_of
 from laila.system.memory import buffers
+from laila.system.runtime.interrupts import ignoring
 
 LARGE_BLOCK = 1 << 20
 """Blocks of at least this many bytes are signed in place."""
@@ -78,14 +79,14 @@ class FileOutput:
 
     def check_mappable(self) -> None:
         """Find out whether this file may be mapped. Small files do not need it."""
-        with contextlib.suppress(OSError):  # StorageError is an OSError; without /proc the file is not mapped
+        with ignoring(OSError):  # StorageError is an OSError; without /proc the file is not mapped
             self.signs_in_place = mount_of(self.path.parent).one_kernel
 
     def __exit__(self, *exc: object) -> None:
-        with contextlib.suppress(OSError):  # an unreachable volume has already raised its error
+        with ignoring(OSError):  # an unreachable volume has already raised its error
             os.close(self._descriptor)
         if not self._published:
-            with contextlib.suppress(OSError):
+            with ignoring(OSError):
                 self._temporary.unlink()
 
     def write_at(self, at: int, pieces: Sequence[Buffer]) -> None:

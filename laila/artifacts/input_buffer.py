@@ -19,7 +19,7 @@ import sys
 import tempfile
 import threading
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 
 from laila.errors import ArtifactCorrupt, NotAnArtifact
 from laila.system.files.durable_files import reported
@@ -29,6 +29,7 @@ from laila.system.files.paths import file_path
 from laila.system.macos import IS_MACOS
 from laila.system.memory import buffers
 from laila.system.runtime.activity import checkpoint
+from laila.system.runtime.interrupts import ignoring
 
 READ_UP_TO = 128 << 20
 JOINED_UP_TO = 64 << 10
@@ -94,7 +95,7 @@ class InputBuffer:
                     self._trim()
 
     def _read_error(self) -> Exception:
-        with suppress(OSError):  # the file may have been removed
+        with ignoring(OSError):  # the file may have been removed
             if os.stat(self.path).st_size < self.size:  # noqa: PTH116  # `path` is a string
                 return _truncated_error(self.path)
         return OSError(errno.EIO, os.strerror(errno.EIO))

@@ -231,7 +231,7 @@ class Dispatcher:
                 try:
                     value = attempts.run_on(pool, self.route.name, call)
                 except LailaError as error:
-                    interrupts.raise_signal_behind(error)
+                    interrupts.raise_if_interrupt(error)
                     if is_transient(error):
                         call.error = error
                     else:

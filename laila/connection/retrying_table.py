@@ -222,7 +222,7 @@ class RetryingTable(Table):
                     self._must_create = False
                 result = self._once(call, deadline, size) if is_request else deadline.run(call)
             except LailaError as error:
-                interrupts.raise_signal_behind(error)
+                interrupts.raise_if_interrupt(error)
                 if doubts is not None and may_have_run(error) and not self._must_create:
                     doubts.append(error)
                 if self._closed:

@@ -51,7 +51,7 @@ from laila.pools.ids import resolve_global_id, without_scope
 from laila.pools.operations import outcome_unknown
 from laila.system.runtime.call_trace import QUEUE, CallTrace
 from laila.system.runtime.exits import is_left_at_exit
-from laila.system.runtime.interrupts import raise_signal_behind
+from laila.system.runtime.interrupts import raise_if_interrupt
 from laila.system.runtime.timers import call_later
 
 # The bounds of the longest pause after a conflict, in seconds.
@@ -184,7 +184,7 @@ def run[T](steps: Steps[T]) -> T:
             while True:
                 next(steps).finish(None)
         except LailaError as error:
-            raise_signal_behind(error)
+            raise_if_interrupt(error)
             raise
         except StopIteration as end:
             result: T = end.value

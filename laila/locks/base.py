@@ -20,7 +20,6 @@ lines to connect it, and in return can be read without two further base classes.
 from __future__ import annotations
 
 import math
-import weakref
 from _thread import LockType, allocate_lock
 from abc import ABC, abstractmethod
 from collections.abc import Coroutine
@@ -114,7 +113,6 @@ class Hold(ABC):
     since: float
     purpose: str
     _owner: object = field(default=None, init=False)  # the thread or task; None until `acquire` returns it
-    _block: Block | None = field(default=None, init=False)
     _loss: str = field(default="", init=False)
     _released: LockType = field(default_factory=allocate_lock, init=False)
     """Acquired by the first call of `release`, and never released."""
@@ -243,11 +241,6 @@ class Hold(ABC):
         self._unlock_later()
         self._unregister()
 
-    def _release_if_orphaned(self) -> None:
-        """Release it if its `with` block has ended, and an exception has kept that from doing so."""
-        if self._block is not None and self._block.has_ended and not self._released.locked():
-            self._abandon()
-
     def _unregister(self) -> None:
         key = self._lock.name, self._owner
         if self._lock._holds.get(key) is self:  # the same caller may have a new hold by the next call
@@ -309,7 +302,7 @@ class _BlockManager(ABC):
 
     def __init__(self) -> None:
         self._wrapped: dict[Hold, bool] = {}
-        """The holds that a wrapper such as `ExitStack` has entered, oldest first: shared ones, or lost ones."""
+        """The holds that were entered without a block, oldest first: shared ones, or lost ones."""
 
     @abstractmethod
     def _request(self) -> tuple[Lock, float | None, bool, str]:
@@ -334,22 +327,34 @@ class _BlockManager(ABC):
         return hold
 
     def _exit(self, block: Block | None) -> None:
-        self._ending_hold(block).release()
+        if block is None:
+            self._wrapped_hold().release()
+        else:
+            block.hold.release()
+            block.finish()
 
     def _exit_async(self, block: Block | None) -> Coroutine[Any, Any, None]:
-        release = self._ending_hold(block).release_async()
-        if block is not None:
-            block.exit = weakref.ref(release)  # Python drops `__aexit__` before it runs the coroutine
-        return release
+        if block is None:
+            return self._wrapped_hold().release_async()
+
+        async def release() -> None:
+            import asyncio
+
+            try:
+                await block.hold.release_async()
+            except asyncio.CancelledError:  # a thread goes on with it, so that the loop need not wait
+                block.finish()
+                raise
+            block.finish()
+
+        releasing = release()
+        block.lasts_as_long_as(releasing)  # Python drops `__aexit__` before it runs the coroutine
+        return releasing
 
     __exit__ = BlockExit(_exit)
     __aexit__ = BlockExit(_exit_async)
 
-    def _ending_hold(self, block: Block | None) -> Hold:
-        if block is not None:
-            hold: Hold = block.hold
-            block.hold = None  # the two refer to each other
-            return hold
+    def _wrapped_hold(self) -> Hold:
         while True:
             holds = list(self._wrapped.copy())
             # Of exclusive holds, the oldest has ended already, so it is never one whose block is still open.
@@ -539,8 +544,6 @@ class Lock(_BlockManager):
         forks.notice_fork()
         self.service.require_open()
         holds = self._holds
-        if (former := holds.get((self.name, owner))) is not None:
-            former._release_if_orphaned()
         reentered = (self.name, owner) in holds
         if not reentered and blocks and not isinstance(owner, ThreadOwner):
             reentered = any(name == self.name and shares_thread(other) for name, other in list(holds))
@@ -553,8 +556,8 @@ class Lock(_BlockManager):
 
     def _register(self, hold: Hold, owner: object, block: Block | None) -> Hold:
         if block is not None:
-            hold._block = block
             block.hold = hold
+            block.lasts_as_long_as(block.exit())
         hold._owner = owner
         self._holds[self.name, owner] = hold
         if self.service.closed:  # closed during the wait: `close` did not see this hold
@@ -570,9 +573,9 @@ class Lock(_BlockManager):
         except LockError:
             holder = ""
         by = f" by {holder}" if holder else " by an unknown holder"
-        waited = f" after {timeout:g} s" if timeout else ""
+        waited = f" after {timeout:g} s," if timeout else ""
         return LockTimeout(
-            f"lock {self.name!r} is{' still' if timeout else ''} held{by}{waited}; try again later, or use a longer "
+            f"lock {self.name!r} is{' still' if timeout else ''} held{waited}{by}; try again later, or use a longer "
             "timeout",
             holder=holder,
         )

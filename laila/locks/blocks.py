@@ -7,10 +7,10 @@ looks `__exit__` up before it calls `__enter__`, and keeps the result for exactl
                     `__enter__` takes that block, and notes its hold there
         ...
                     Ctrl-C ends `__exit__` before it has done anything, and Python drops the object
-    with lock:      the block of the old hold has ended, so that is released first
+                    the callback of the weak reference releases the hold
 
-The renewer of a lease looks for such holds too. A wrapper such as `ExitStack` calls the methods of the class, and so
-has no block.
+A block that ends normally drops that reference first, because Python loses a signal's exception in such a callback.
+`ExitStack` has a block too. A wrapper that calls the methods of the class has none.
 """
 
 from __future__ import annotations
@@ -27,15 +27,22 @@ class Block:
 
     __slots__ = ("exit", "hold")
     exit: weakref.ref[Any]
-    """Lives for as long as the block runs: its `__exit__`, or at the end of `async with` the coroutine of that."""
 
     def __init__(self) -> None:
         self.hold: Any = None
         """Its `Hold`, until it ends."""
 
-    @property
-    def has_ended(self) -> bool:
-        return self.exit() is None
+    def lasts_as_long_as(self, end: object) -> None:
+        """Abandon the hold if `end` is dropped before `finish`. That is `__exit__`, or the coroutine of `__aexit__`."""
+        self.exit = weakref.ref(end, self._dropped)
+
+    def finish(self) -> None:
+        """Note that the hold has been released."""
+        del self.exit
+        self.hold = None
+
+    def _dropped(self, _: object) -> None:
+        self.hold._abandon()  # noqa: SLF001
 
 
 class _Latest(threading.local):

@@ -49,6 +49,7 @@ from laila.system.files.mounts import remember, require_mounted
 from laila.system.files.paths import local_path
 from laila.system.files.volume_verdict import VolumeGuard
 from laila.system.runtime.clock import SYSTEM, Clock
+from laila.system.runtime.interrupts import ignoring
 
 _MAX_CACHED_NAMES = 128
 """Maximum number of locks per service whose files stay open between acquisitions."""
@@ -66,9 +67,11 @@ _REOPEN_ATTEMPTS = 3
 class FlockHold(Hold):
     """A lock file, locked through an open file description of its own. The module docstring lists the guarantees."""
 
-    __slots__ = ("file", "guard", "lease")
+    __slots__ = ("file", "finished", "guard", "lease")
 
     file: LockFile
+    finished: threading.Lock
+    """Acquired by whoever finishes the release. Until then, an interrupted one can be repeated."""
     guard: VolumeGuard | None
     lease: Lease | None
     """How long the file server is assumed to keep the lock. None until `_remaining` needs it."""
@@ -102,7 +105,17 @@ class FlockHold(Hold):
         return self.file.fd
 
     def _unlock(self) -> None:
-        self._lock.state.release(self.file)
+        state = self._lock.state
+        state.unlock(self.file)
+        if self.finished.acquire(False):
+            state.put_back(self.file)
+
+    def _unlock_later(self) -> None:
+        self._released.acquire(False)
+        if self.finished.acquire(False):
+            # Another thread may be about to unlock this file too, so no later hold may get it.
+            self._lock.state.unlock(self.file)
+            self._lock.state.leave_gate(self.file)
 
 
 class FlockService(LockService):
@@ -152,7 +165,7 @@ class FlockService(LockService):
             except StorageError as error:
                 raise LockUnavailable(str(error)) from error
             remember(self.directory)
-            with contextlib.suppress(OSError):  # acquiring reports a missing directory
+            with ignoring(OSError):  # acquiring reports a missing directory
                 make_directory(self.directory)
         self._directory.require_mounted()  # remembers where
 
@@ -229,6 +242,7 @@ class FlockService(LockService):
             raise
         hold = FlockHold(lock, token, shared, since, purpose)
         hold.file = file
+        hold.finished = threading.Lock()
         hold.guard = self._guard
         hold.lease = None
         return hold

@@ -196,9 +196,6 @@ class LeasedHold(Hold):
         """Release the lock without waiting for the server."""
         self._abandon()
 
-    def release_if_orphaned(self) -> None:
-        self._release_if_orphaned()
-
     def _check_loss(self) -> str:
         if not self.lease.loss:
             timeout = min(self.service.settings.timeout, self.lease.ttl / 10, 1.0)
@@ -342,8 +339,6 @@ class LeasedRequests:
         timeout = min(service.settings.timeout, service.ttl / RENEWALS_PER_LEASE)
         interval = min(service.ttl / RENEWALS_PER_LEASE, self._max_interval())
         began = self._clock.boot()
-        for request in self._active.snapshot():
-            request.release_if_orphaned()
         try:
             service.renew(self._active.snapshot(), timeout)
             self._flush_pending(timeout)

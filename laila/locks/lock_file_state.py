@@ -50,6 +50,7 @@ from laila.system.files.revalidation import MISSING, SMB, listed_inode, revalida
 from laila.system.runtime.backoff import doubling
 from laila.system.runtime.clock import SYSTEM, Clock
 from laila.system.runtime.green_threads import threads_are_green
+from laila.system.runtime.interrupts import raise_if_interrupt
 from laila.system.runtime.mutex import interrupt_ends_waits
 
 _LOCKS = Path("/proc/locks")
@@ -166,12 +167,12 @@ class LockFileState:
         except OSError as error:
             if error.errno not in MISSING:
                 raise self._failed(file, error) from error
-        self._leave_gate(file)
+        self.leave_gate(file)
         file.close()
         self.close_idle()
         return False
 
-    def _leave_gate(self, file: LockFile) -> None:
+    def leave_gate(self, file: LockFile) -> None:
         if file.at_gate:
             file.at_gate = False
             self._gate.leave()
@@ -339,6 +340,7 @@ class LockFileState:
                 return "the lock file was replaced"
             content = file.read()
         except OSError as error:
+            raise_if_interrupt(error)
             if error.errno in MISSING:
                 return "the lock file was removed"
             return f"the lock file cannot be read ({errno.errorcode.get(error.errno or 0, error)})"
@@ -348,14 +350,25 @@ class LockFileState:
         return f"overtaken by {seen}" if seen is not None and seen.token > token else ""
 
     def release(self, file: LockFile) -> None:
-        """Unlock. Never raises: a volume that went away has released the lock."""
-        at_gate, file.at_gate = file.at_gate, False  # another thread may use the file once it was put back
+        """Unlock a file, and keep it for the next acquisition."""
+        self.unlock(file)
+        self.put_back(file)
+
+    def unlock(self, file: LockFile) -> None:
+        """Unlock a file, also for a second time. Never raises: a volume that went away has released the lock."""
         try:
-            if file.record_lock is None:
+            if file.record_lock is not None:
+                file.close()
+            elif file.fd >= 0:
                 flock(file.fd, LOCK_UN)
-        except OSError:
+        except OSError as error:
             file.close()
-        else:
+            raise_if_interrupt(error)
+
+    def put_back(self, file: LockFile) -> None:
+        """Take an unlocked file back, once."""
+        at_gate, file.at_gate = file.at_gate, False  # another thread may use the file once it was put back
+        if file.fd >= 0:
             self._recycle(file)
         self._released_at = SYSTEM.now()
         if at_gate:
@@ -440,7 +453,7 @@ class LockFileState:
             self.close_idle()
 
     def _failed(self, file: LockFile, error: OSError) -> LockUnavailable:
-        self._leave_gate(file)
+        self.leave_gate(file)
         file.close()
         if file.write_errno:
             error = OSError(file.write_errno, os.strerror(file.write_errno))

@@ -37,6 +37,7 @@ from laila.system.files.mounts import ONE_KERNEL, mount_of
 from laila.system.files.record_locks import OPEN_FLAGS, RecordLock
 from laila.system.files.revalidation import SMB, revalidate
 from laila.system.runtime import forks
+from laila.system.runtime.interrupts import ignoring
 
 READ_ONLY = (errno.EROFS, errno.EACCES, errno.EPERM)
 _NO_LOCKS = (errno.ENOLCK, errno.ENOSYS, errno.EOPNOTSUPP, errno.EINVAL)
@@ -176,13 +177,15 @@ class LockFile:
         if self.record_lock is not None:
             self.record_lock.close()
         elif fd >= 0:
-            with contextlib.suppress(OSError):  # a volume that went away reports it here
+            with ignoring(OSError):  # a volume that went away reports it here
                 os.close(fd)
 
     leave_to_parent = close  # in a forked child, an open description would keep a dead parent's lock
 
     def __del__(self) -> None:
-        self.close()  # an interrupt between locking and returning the hold must not leave the file locked
+        # An interrupt between locking and returning the hold must not leave the file locked.
+        if hasattr(self, "record_lock"):  # it may also have come in `__init__`
+            self.close()
 
     def probe(self) -> bool:
         """Return whether another process holds the file exclusively, or True if that cannot be determined.

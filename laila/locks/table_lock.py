@@ -67,7 +67,7 @@ from laila.system.files.reserve import is_full
 from laila.system.runtime import call_trace, deadlines
 from laila.system.runtime.backoff import doubling
 from laila.system.runtime.clock import SYSTEM, Clock
-from laila.system.runtime.interrupts import raise_signal_behind
+from laila.system.runtime.interrupts import raise_if_interrupt
 from laila.system.runtime.reentry import request_context
 from laila.trust.keyring import Secret, cluster_keyring
 
@@ -277,7 +277,7 @@ class TableService(LockService):
                 left = deadline - self.clock.boot()
                 return deadlines.Deadline(left, 0.0).run(self._attempt, calls, deadline, waiter)
             except LailaError as error:
-                raise_signal_behind(error)
+                raise_if_interrupt(error)
                 if is_transient(error):
                     call_trace.fail(error)
                 # An attempt that the deadline has cut short says less than the one before it.

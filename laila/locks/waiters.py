@@ -23,6 +23,7 @@ from dataclasses import dataclass, field
 from laila.errors import LockError, LockUnavailable
 from laila.locks.lockfile import LockDirectory, LockFile
 from laila.system.files.durable_files import try_flock
+from laila.system.runtime.interrupts import raise_if_interrupt
 
 
 @dataclass(slots=True, eq=False)
@@ -92,8 +93,9 @@ class WaitersFile:
             if mode != fcntl.LOCK_UN:
                 return try_flock(self._file.fd, mode)
             fcntl.flock(self._file.fd, mode)
-        except OSError, LockUnavailable:
+        except (OSError, LockUnavailable) as error:
             self._drop()
+            raise_if_interrupt(error)
         return True
 
     def _drop(self) -> None:

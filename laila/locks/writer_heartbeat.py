@@ -19,6 +19,7 @@ from enum import Enum, auto
 from laila.errors import LockUnavailable
 from laila.locks.lockfile import LockFile
 from laila.system.runtime.clock import Clock
+from laila.system.runtime.interrupts import ignoring
 
 INTERVAL = 0.25
 """Seconds between two beats."""
@@ -98,7 +99,7 @@ class WriterHeartbeat:
     # The file is opened for each use, since that is when network file systems pass changes on.
 
     def _write(self, state: bytes) -> None:
-        with contextlib.suppress(OSError, LockUnavailable), contextlib.closing(self._open()) as file:
+        with ignoring(OSError, LockUnavailable), contextlib.closing(self._open()) as file:
             os.pwrite(file.fd, b"%b%b\n" % (state, secrets.token_hex(8).encode()), 0)
 
     def _open(self) -> LockFile:

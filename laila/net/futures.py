@@ -23,7 +23,7 @@ from laila.system.display import progress
 from laila.system.display.formatting import plain
 from laila.system.display.progress import Transfer
 from laila.system.display.prompt import Facts
-from laila.system.runtime.interrupts import is_from_signal_handler, note_interrupt, raise_signal_behind
+from laila.system.runtime.interrupts import is_from_signal_handler, note_interrupt, raise_if_interrupt
 
 _LONGEST_SLEEP = 2.0
 
@@ -122,7 +122,7 @@ class Future(Waitable):
         try:
             return self._to_result(self._value)
         except LailaError as error:
-            raise_signal_behind(error)
+            raise_if_interrupt(error)
             raise
 
     @property
@@ -137,7 +137,7 @@ class Future(Waitable):
             try:
                 self._data = self._to_data(self._value)
             except LailaError as error:
-                raise_signal_behind(error)
+                raise_if_interrupt(error)
                 raise
         return self._data
 

@@ -26,6 +26,7 @@ from laila.system.files.durable_files import closing
 from laila.system.files.extents import Extent
 from laila.system.memory import buffers
 from laila.system.runtime.activity import checkpoint
+from laila.system.runtime.interrupts import ignoring
 
 if TYPE_CHECKING:
     from laila.replication.service import ReplicaService
@@ -127,7 +128,7 @@ class Loader:
         assert self._client.disk is not None
         spool, member = self._client.disk
         with (
-            contextlib.suppress(OSError),
+            ignoring(OSError),
             closing(member.values.open(row.digest)) as descriptor,
         ):
             own = spool.adopt(descriptor, row.size).content

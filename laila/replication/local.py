@@ -48,6 +48,7 @@ from laila.replication.storage import former_members
 from laila.replication.storage.directory import Directory
 from laila.system.files import mounts
 from laila.system.files.durable_files import reported
+from laila.system.runtime.interrupts import ignoring, is_interrupt, raise_if_interrupt
 from laila.system.runtime.jitter import jitter
 
 _TOKEN = 8
@@ -100,6 +101,8 @@ class LocalTransport:
         self.queue: deque[Callable[[], object]] = deque()
         self._mutex = threading.RLock()
         self._depth = 0
+        self._thread = 0
+        """The thread that has the turn, while `_depth` is positive."""
         self._replicas: dict[str, Replica] = {}
         self._open: set[str] = set()
         self._owner = os.urandom(_TOKEN)
@@ -187,21 +190,31 @@ class LocalTransport:
         with self._mutex:
             if self._closed:
                 raise Closed("this store was closed; open it again")
-            self._depth += 1
+            depth = self._depth
             try:
-                if self._depth == 1:
+                self._thread = threading.get_ident()
+                self._depth = depth + 1
+                if not depth:
                     self._begin_turn()
                 yield
             except BaseException as error:
-                if not isinstance(error, Exception):  # after Ctrl-C, messages and callbacks may be lost
-                    self._close_members(clean=False)
+                self._close_if_interrupted(error)
                 raise
             finally:
                 try:
-                    if self._depth == 1:
+                    if not depth:
                         self._end_turn()
+                except BaseException as error:
+                    self._close_if_interrupted(error)
+                    self._unlock()
+                    raise
                 finally:
-                    self._depth -= 1
+                    self._depth = depth
+
+    def _close_if_interrupted(self, error: BaseException) -> None:
+        """Close the members after the exception of a signal handler, which may have lost messages and callbacks."""
+        if is_interrupt(error):
+            self._close_members(clean=False)
 
     def close(self) -> None:
         with self._mutex:
@@ -276,7 +289,7 @@ class LocalTransport:
                 self._changes = os.urandom(_TOKEN)
                 self._last_change = last_change
                 for replica in self._locked().values():
-                    with contextlib.suppress(OSError):
+                    with ignoring(OSError):
                         os.pwrite(replica.directory.lock_file, self._changes, _TOKEN)
             self._left = self._stamps()
         finally:
@@ -290,6 +303,7 @@ class LocalTransport:
                     if replica.directory.lock_file < 0 and not replica.directory.lock():
                         return False
             except LailaError as error:
+                raise_if_interrupt(error)
                 replica.error = error
         return True
 
@@ -311,7 +325,7 @@ class LocalTransport:
         """Return what changes when another process has a turn, or a copy takes the place of a directory."""
         stamps: dict[str, object] = {}
         for address, replica in self._locked().items():
-            with contextlib.suppress(OSError):
+            with ignoring(OSError):
                 stamps[address] = os.pread(replica.directory.lock_file, 2 * _TOKEN, 0)
                 stamps[address] = stamps[address], Path(address, ".laila", "table").stat().st_ino
         return stamps
@@ -329,6 +343,7 @@ class LocalTransport:
                     self._changes = os.pread(replica.directory.lock_file, _TOKEN, _TOKEN)
                 replica.open()
             except LailaError as error:
+                raise_if_interrupt(error)
                 replica.failed_at = time.monotonic()
                 replica.error = error
         self._pump()
@@ -449,7 +464,7 @@ class LocalTransport:
         # A follower may not know yet that an anchor holds an expired row.
         if any(one.raft.leader and one.machine.next_due <= self.wall() for _, one in self._members()):
             return True
-        with contextlib.suppress(OSError):
+        with ignoring(OSError):
             paths = (Path(address, ".laila", "lock") for address in list(self._open or self.listed))
             return any(path.read_bytes()[_TOKEN:] not in (known, b"") for path in paths)
         return False
@@ -530,7 +545,7 @@ def _is_too_new(error: Exception) -> bool:
 def _require_no_former_store(address: str) -> None:
     """Raise MixedReplicas if a blank directory has lost the data of a store that others still have."""
     for other in former_members.read(Path(address), ""):
-        with contextlib.suppress(OSError):
+        with ignoring(OSError):
             identity = Directory(Path(other)).stored_identity()
             if identity and identity.store and address in former_members.read(Path(other), ""):
                 raise MixedReplicas(

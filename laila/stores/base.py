@@ -24,6 +24,7 @@ from laila.system.name_rules import check_name, check_name_prefix
 from laila.system.runtime import deadlines
 from laila.system.runtime.activity import Abandoned, Activity
 from laila.system.runtime.clock import SYSTEM
+from laila.system.runtime.interrupts import pass_on_interrupt
 
 
 class Engine(Expiring, Protocol):
@@ -183,8 +184,12 @@ class Store(Closable):
             LockLost: Another writer took the lock over. The other errors are those of `load` and `save`.
         """
         self._check(name)
-        with self._engine.edit(name, create=create) as artifact:
-            yield artifact
+        try:
+            with self._engine.edit(name, create=create) as artifact:
+                yield artifact
+        except BaseException as error:
+            pass_on_interrupt(error)
+            raise
 
     @logged("add", "name")
     def add(

@@ -21,6 +21,7 @@ from laila.system import units
 from laila.system.display.formatting import quantity
 from laila.system.runtime import call_trace
 from laila.system.runtime.call_trace import CONFLICTS, LOCAL, CallTrace, Phase
+from laila.system.runtime.interrupts import pass_on_interrupt
 
 SLOW_CALL_ENV = "LAILA_SLOW_CALL"
 DEFAULT_SLOW_CALL = 1.0
@@ -164,7 +165,11 @@ class CallLog:
 
 def run_logged[T](log: CallLog | None, verb: str, name: object, work: Callable[[], T]) -> T:
     """Like `CallLog.run`, for a store, an agent or a lock that may belong to no connection."""
-    return work() if log is None else log.run(verb, name, work)
+    try:
+        return work() if log is None else log.run(verb, name, work)
+    except BaseException as error:
+        pass_on_interrupt(error)
+        raise
 
 
 def logged[Method: Callable[..., Any]](verb: str, parameter: str = "") -> Callable[[Method], Method]:

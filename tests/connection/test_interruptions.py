@@ -2,16 +2,11 @@
 
 import asyncio
 import itertools
-import linecache
-import random
-import signal
-import sys
 import threading
 import time
 import uuid
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, suppress
-from pathlib import Path
+from contextlib import suppress
 
 import pytest
 
@@ -22,96 +17,11 @@ from laila.net.transport.tls import TlsStream
 from laila.net.wire import messages
 from laila.system import call_log
 from tests.support.effort import amount
+from tests.support.signals import TimeLimit, at_line, lines_of, noted, on_signal, sample, signal_at, tracing
 from tests.support.waiting import wait_until
 
+__all__ = ["on_signal"]
 pytestmark = pytest.mark.real
-PACKAGE = str(Path(laila.__file__).parent)
-
-
-class TimeLimit(Exception):
-    """As Celery and RQ raise it from a signal handler."""
-
-
-@pytest.fixture
-def on_signal():
-    """A function that installs a handler for the signal that `at_line` sends."""
-    former = signal.getsignal(signal.SIGUSR1)
-    yield lambda handler: signal.signal(signal.SIGUSR1, handler)
-    signal.signal(signal.SIGUSR1, former)
-
-
-def opens_finally(file, line):
-    before = (linecache.getline(file, number).strip() for number in range(line - 1, 0, -1))
-    return next((text for text in before if not text.startswith(("try:", "#"))), "") == "finally:"
-
-
-@contextmanager
-def tracing(on_line):
-    """Pass each of laila's lines to a function before it runs.
-
-    Python handles no signal at a bare `try:`, before the first statement of a `finally` block, or between the end of a
-    `with` block and its exit.
-    """
-    entered = set()
-
-    def trace(frame, event, _):
-        code = frame.f_code
-        if not code.co_filename.startswith(PACKAGE) or code.co_name in ("__del__", "_log_if_unread"):
-            return None
-        if event == "line":
-            text = linecache.getline(code.co_filename, frame.f_lineno).strip()
-            place = frame, frame.f_lineno
-            if text.startswith("with ") and place in entered:
-                entered.remove(place)
-            elif not (text.startswith("try:") or opens_finally(code.co_filename, frame.f_lineno)):
-                if text.startswith("with "):
-                    entered.add(place)
-                on_line((code.co_filename, frame.f_lineno))
-        return trace
-
-    sys.settrace(trace)
-    try:
-        yield
-    finally:
-        sys.settrace(None)
-        entered.clear()
-
-
-def lines_of(call):
-    lines = set()
-    for _ in range(5):
-        with tracing(lines.add):
-            call()
-    return sorted(lines)
-
-
-def signal_at(line, sent):
-    """Send a signal when the block first reaches a line. `sent` then gets that line."""
-
-    def on_line(reached):
-        if reached == line and not sent:
-            sent.append(line)
-            signal.raise_signal(signal.SIGUSR1)
-
-    return tracing(on_line)
-
-
-def at_line(line, call, sent):
-    with signal_at(line, sent):
-        call()
-
-
-@contextmanager
-def noted(line):
-    try:
-        yield
-    except BaseException as error:
-        error.add_note(f"after a signal at {line}")
-        raise
-
-
-def sample(lines):
-    return random.Random(108).sample(lines, min(len(lines), amount(60, 200)))  # noqa: S311
 
 
 def entries(connection):

@@ -533,7 +533,7 @@ class ServerWalk(CombinedWalk):
 
         task = self.new_task()
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(retrying_table, "MAX_OUTAGE", 0.0)
+            patch.setattr(retrying_table, "MAX_OUTAGE", 0.05)  # a request to a node needs some time
             assert self.run_worker(node.agent, [task], lose_server) == [task]
         self.recover(node)
 

@@ -31,6 +31,7 @@ from laila.replication.storage.directory import Directory
 from laila.system.files.durable_files import closing, reported, try_flock
 from laila.system.runtime.clock import SYSTEM, Clock
 from laila.system.runtime.forks import unlocked_in_child
+from laila.system.runtime.interrupts import ignoring
 from laila.system.runtime.jitter import jitter
 
 _SLICE = 0.05
@@ -56,14 +57,22 @@ class _Member(LocalTransport):
     @contextlib.contextmanager
     def turn(self, timeout: float) -> Iterator[None]:
         """Wait up to `timeout` seconds for the other threads, and as long for the other processes."""
-        if not self._mutex.acquire(timeout=timeout):
-            raise self._occupied("thread", timeout)
+        if self._depth and self._thread == threading.get_ident():
+            yield
+            return
         try:
+            if not self._mutex.acquire(
+                timeout=timeout
+            ):  # within `try`, because an interrupt may follow at once
+                raise self._occupied("thread", timeout)
             self._timeout = timeout
             with self.exclusive():
                 yield
         finally:
-            self._mutex.release()
+            try:  # noqa: SIM105  an interrupt could come within `suppress`
+                self._mutex.release()
+            except RuntimeError:  # this thread has not got it
+                pass
 
     def await_change(self, revision: int, is_closed: threading.Event) -> None:
         """Wait a while until the store may have changed after a revision, without taking a turn."""
@@ -77,7 +86,7 @@ class _Member(LocalTransport):
 
         def copy(source: str, target: str) -> None:
             if Path(source).is_relative_to(self._replica / ".laila" / "values"):
-                with contextlib.suppress(OSError):  # a file system without links
+                with ignoring(OSError):  # a file system without links
                     os.link(source, target)
                     return
             shutil.copyfile(source, target)

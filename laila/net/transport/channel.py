@@ -24,7 +24,6 @@ in the usual wait costs nothing.
 
 from __future__ import annotations
 
-import contextlib
 import errno
 import os
 import select
@@ -46,6 +45,7 @@ from laila.net.wire.frames import MAX_CHUNK, Event
 from laila.net.wire.messages import Hello
 from laila.net.wire.session import Session
 from laila.system.memory.buffers import counting, uncounted
+from laila.system.runtime.interrupts import ignoring, is_interrupt, raise_if_interrupt
 
 RECEIVE = 64 * 1024
 """Bytes of one read. During a body it takes up to `MAX_CHUNK`."""
@@ -326,10 +326,10 @@ class Channel(ABC):
         mask = READ if not self._claimed and self._borrower is None else 0
         if self._blocked and self._driver != threading.get_ident():
             mask |= WRITE
-        try:  # noqa: SIM105  # as above
+        try:
             self._reactor.modify(self._fd, mask or END)
-        except OSError, ValueError:  # the socket was closed in the meantime
-            pass
+        except (OSError, ValueError) as error:  # the socket was closed in the meantime
+            raise_if_interrupt(error)
 
     def call_soon(self, call: Callable[[], object]) -> None:
         """Run `call` in the I/O thread, without the lock."""
@@ -341,7 +341,7 @@ class Channel(ABC):
         """Have another thread than the I/O thread read the socket, unless the channel is in use for other work."""
         if self._borrower is not None:
             return
-        with self.lock, contextlib.suppress(OSError):  # the I/O thread can just as well go on
+        with self.lock, ignoring(OSError):  # the I/O thread can just as well go on
             in_use = self._borrower or self._claimed or self.session.bodies
             if not (in_use or self.closed) and borrower.watch(self._fd, self):
                 self._borrower = borrower
@@ -452,10 +452,11 @@ class Channel(ABC):
             if stream.send(self.session) == self._blocked:
                 self._blocked = not self._blocked
                 self._update_mask()
-        except (OSError, ValueError) as error:
-            # This must not be handled under the lock, so the I/O thread does it later.
-            self._reactor.call_soon(partial(self.on_error, error))
         except BaseException as error:
+            if isinstance(error, OSError | ValueError) and not is_interrupt(error):
+                # This must not be handled under the lock, so the I/O thread does it later.
+                self._reactor.call_soon(partial(self.on_error, error))
+                return
             # The signal may have come between encrypting and sending. Then the other side could not decrypt what
             # follows. Calls that are made until the link is closed stay unsent, and so can be repeated.
             self._ended = True
@@ -475,6 +476,7 @@ class Channel(ABC):
             self._in_read = False
             return False
         except OSError as error:
+            raise_if_interrupt(error)
             self.on_error(error)
         else:
             if count:
@@ -513,7 +515,7 @@ class Channel(ABC):
         try:
             done = stream.handshake(ciphertext)
         finally:
-            with contextlib.suppress(OSError):  # the other side is gone, and the next read says so
+            with ignoring(OSError):  # the other side is gone, and the next read says so
                 stream.send()  # this also sends the TLS alert with the reason of a failure
         if done:
             self.on_authenticated(stream.certificate(), stream.binding())
@@ -530,17 +532,17 @@ class Channel(ABC):
         If the socket were closed now, the system would discard the bytes that the other side has not read as soon as it
         sent anything.
         """
-        with self.lock, contextlib.suppress(OSError):
+        with self.lock, ignoring(OSError):
             self._ended = True
             self._sock.shutdown(socket.SHUT_WR)
 
     def close_locked(self) -> None:
         """End the connection; the caller holds the lock."""
         self.closed = True
-        with contextlib.suppress(OSError, ValueError):
+        with ignoring(OSError, ValueError):
             self._reactor.remove(self._fd)
         self._end_loan_locked()
-        with contextlib.suppress(OSError):
+        with ignoring(OSError):
             self._sock.shutdown(socket.SHUT_RDWR)
         self._reactor.call_soon(self._close_socket)
 

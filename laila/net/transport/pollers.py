@@ -20,6 +20,7 @@ from functools import partial
 from laila.errors import BadConfig
 from laila.system.runtime import forks
 from laila.system.runtime.green_threads import require_poll
+from laila.system.runtime.interrupts import ignoring
 
 FORCE = "LAILA_PORTABLE_LINKS"
 
@@ -187,7 +188,7 @@ class SelectorPoller:
     def wake(self) -> None:
         # A full socket wakes the thread too, and a closed one has no thread to wake.
         if target := self._wake_target:
-            with contextlib.suppress(OSError):
+            with ignoring(OSError):
                 os.write(target.number, b"!")
 
     def clear(self) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import errno
 import os
 import select
@@ -18,6 +17,7 @@ from laila.net.transport.pollers import READ
 from laila.net.transport.reactor import Patrol, Reactor
 from laila.net.transport.tls import make_context
 from laila.system.host_port import format_address
+from laila.system.runtime.interrupts import ignoring
 from laila.trust.identity import Identity
 from laila.trust.keyring import Keyring, Role, Secret, keyring_of, role_of
 from laila.trust.secret import new_secret
@@ -206,7 +206,7 @@ class ServerSocket:
             if not address:  # macOS gives none for a connection that was reset while it waited
                 sock.close()
                 continue
-            with contextlib.suppress(OSError):
+            with ignoring(OSError):
                 sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             self._accepted(sock, format_address(address[0], address[1]), self)
 

@@ -20,7 +20,7 @@ from laila import errors
 from laila.codec import Buffer, Encoded
 from laila.codec.msgpack_head import prove
 from laila.errors import BadValue, InvalidRequest, LailaError, ProtocolError, RemoteError, UpgradeRequired
-from laila.system.runtime.interrupts import is_from_signal_handler
+from laila.system.runtime.interrupts import raise_if_interrupt
 from laila.version import LEVEL, full_version
 
 # The range of protocol versions that this build speaks. Two nodes connect only if their ranges overlap.
@@ -112,8 +112,7 @@ def unpack(data: bytes) -> Any:
             prove(data, MAX_ITEMS)
         return msgpack.unpackb(data, strict_map_key=False, max_ext_len=0)
     except Exception as error:
-        if is_from_signal_handler(error):
-            raise
+        raise_if_interrupt(error)
         raise ProtocolError(f"the other side sent an envelope that is not msgpack ({error})") from error
 
 

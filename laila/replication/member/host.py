@@ -6,6 +6,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, Protocol
 
 from laila.replication.protocol import Request
+from laila.system.runtime.interrupts import raise_if_interrupt
 
 Reply = Callable[[Any], object]
 """Takes an answer, or an exception. It may be called in any thread."""
@@ -16,6 +17,7 @@ def outcome_of(job: Callable[[], Any]) -> Any:
     try:
         return job()
     except Exception as error:
+        raise_if_interrupt(error)
         return error
 
 

@@ -24,6 +24,7 @@ from laila.replication.storage.directory import Directory
 from laila.replication.storage.table import as_os_error, is_damage
 from laila.system.files.durable_files import storage_error
 from laila.system.files.reserve import is_full
+from laila.system.runtime.interrupts import raise_if_interrupt
 from laila.trust.keyring import Role
 
 log = logging.getLogger("laila.replication")
@@ -180,6 +181,7 @@ class Replica:
             return work()
         except Exception as error:  # see the docstring
             self.close(clean=False)
+            raise_if_interrupt(error)  # it says nothing about the disk
             try:
                 expected = self._prepare_reopening(error)
             except OSError as failure:

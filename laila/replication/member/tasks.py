@@ -15,6 +15,7 @@ from laila.replication import timeouts
 from laila.replication.member.host import Host, Reply
 from laila.replication.protocol import Request
 from laila.replication.storage.table import disk_errors
+from laila.system.runtime.interrupts import raise_if_interrupt
 
 type Task[T] = Coroutine[Any, Any, T]
 
@@ -143,6 +144,7 @@ class Tasks:
         except StopIteration as end:
             outcome = end.value
         except (LailaError, OSError) as error:
+            raise_if_interrupt(error)
             outcome = error
         else:
             begin(partial(self._resume, task))

@@ -55,6 +55,7 @@ from laila.system.files.format_file import REPLICA_FORMATS, SHARED, FormatFile
 from laila.system.files.reserve import Reserve, kept_free
 from laila.system.files.revalidation import SMB
 from laila.system.files.volume_verdict import VolumeGuard
+from laila.system.runtime.interrupts import ignoring
 
 log = logging.getLogger("laila.replication")
 
@@ -144,11 +145,12 @@ class Directory:
         return self.lock_file >= 0
 
     def unlock(self) -> None:
-        descriptor, self.lock_file = self.lock_file, -1
-        if descriptor >= 0:
-            with contextlib.suppress(OSError):
-                fcntl.flock(descriptor, fcntl.LOCK_UN)  # a forked child may have the descriptor too
-            with contextlib.suppress(OSError):
+        """Give the directory up. If an interrupt ends this call, the next one finishes it."""
+        if self.lock_file >= 0:
+            with ignoring(OSError):
+                fcntl.flock(self.lock_file, fcntl.LOCK_UN)  # a forked child may have the descriptor too
+            descriptor, self.lock_file = self.lock_file, -1
+            with ignoring(OSError):
                 os.close(descriptor)
 
     def record_level(self, level: int) -> None:
@@ -295,7 +297,7 @@ class Directory:
         if not intact:
             raise TableDamaged(self.unreadable)
         log.warning("repaired the table in %s: %s", self.root, self.unreadable)
-        with contextlib.suppress(OSError):  # it is only evidence
+        with ignoring(OSError):  # it is only evidence
             os.link(self._metadata / "table", self._new_quarantine() / "table")
         self.install(copy)
         self.unreadable = ""
@@ -329,7 +331,7 @@ class Directory:
             raise TableDamaged("it lacks entries that the log no longer has")
         if stored.damage:
             self.renew(f"its log is damaged: {stored.damage}", keep_data=True)
-            with contextlib.suppress(OSError):  # it is only evidence
+            with ignoring(OSError):  # it is only evidence
                 shutil.copytree(self._metadata / "log", self._new_quarantine() / "log")
         else:
             # Also before a restart: once another segment exists, what follows the last record looks like damage.

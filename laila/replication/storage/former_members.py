@@ -6,7 +6,6 @@ store. This record, in the cache of the user or the node, says whom to ask first
 
 from __future__ import annotations
 
-import contextlib
 import hashlib
 import json
 import os
@@ -14,6 +13,7 @@ from pathlib import Path
 
 from laila.errors import LailaError
 from laila.system.files.durable_files import cache_home, private_directory, replace_durably
+from laila.system.runtime.interrupts import ignoring
 
 _RECORDS = "members"
 
@@ -28,13 +28,13 @@ def record_of(root: Path, advertised: str) -> Path:
 
 
 def read(root: Path, advertised: str) -> list[str]:
-    with contextlib.suppress(LailaError, OSError, ValueError, TypeError):
+    with ignoring(LailaError, OSError, ValueError, TypeError):
         return [str(address) for address in json.loads(record_of(root, advertised).read_bytes())]
     return []
 
 
 def write(root: Path, advertised: str, addresses: list[str]) -> None:
     if read(root, advertised) != addresses:
-        with contextlib.suppress(LailaError, OSError):
+        with ignoring(LailaError, OSError):
             private_directory(cache_home(), _RECORDS)
             replace_durably(record_of(root, advertised), json.dumps(addresses).encode(), 0o600)

@@ -30,6 +30,7 @@ from laila.system.files.durable_files import (
 from laila.system.files.extents import Extent
 from laila.system.files.mounts import mount_of
 from laila.system.memory.spool import link_file
+from laila.system.runtime.interrupts import ignoring
 
 READING = os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NONBLOCK
 _PIECE = 64 << 10
@@ -99,7 +100,7 @@ class IncomingValue:
     def discard(self) -> None:
         self.is_discarded = True
         if self._has_file:
-            with contextlib.suppress(OSError):
+            with ignoring(OSError):
                 self.path.unlink()
 
 
@@ -190,7 +191,7 @@ class Values:
         """Link the files of these values from quarantine, so that a rebuild needs no space for a second copy."""
         for earlier in sorted(self._quarantine.glob("*/values"))[-1:]:
             for digest in digests:
-                with contextlib.suppress(OSError):  # then it is fetched
+                with ignoring(OSError):  # then it is fetched
                     os.link(earlier / digest.hex(), self.path(digest))
 
 

@@ -10,7 +10,6 @@ things prove that a record was complete: a later record, and the file `synced`, 
 
 from __future__ import annotations
 
-import contextlib
 import os
 import re
 import struct
@@ -26,6 +25,7 @@ from laila.replication.raft.core import HardState
 from laila.replication.raft.messages import LogEntry
 from laila.system.files.durable_files import fdatasync, open_shared, sync_directory
 from laila.system.files.revalidation import drop_pages
+from laila.system.runtime.interrupts import ignoring
 
 _HEADER = struct.Struct("<8sII")
 _MARK = struct.Struct("<QQ")
@@ -128,7 +128,7 @@ class WriteAheadLog:
             fdatasync(self._file)
         except OSError:
             # After a failed fsync, the cache has bytes that the disk lacks.
-            with contextlib.suppress(OSError):
+            with ignoring(OSError):
                 os.ftruncate(self._file, segment.size)
             raise
         self._file_size = max(self._file_size, segment.size + written)
@@ -147,7 +147,7 @@ class WriteAheadLog:
     def close(self) -> None:
         for descriptor in (self._file, self._mark):
             if descriptor >= 0:
-                with contextlib.suppress(OSError):
+                with ignoring(OSError):
                     os.close(descriptor)
         self._file = -1
         self._mark = -1

@@ -47,6 +47,7 @@ from laila.system.files.durable_files import (
 )
 from laila.system.runtime.clock import SYSTEM
 from laila.system.runtime.forks import unlocked_in_child
+from laila.system.runtime.interrupts import ignoring
 
 _CHUNK = 16 << 20
 
@@ -145,7 +146,7 @@ class Cache:
 
     def find(self, digest: str, trust: TrustSet) -> Artifact | None:
         """Load a version from its copy as `get` does, for a caller that knows only the version's digest."""
-        with contextlib.suppress(OSError, ArtifactError):
+        with ignoring(OSError, ArtifactError):
             head = read_head(self._path(digest))
             head.require(trust)
             return self.get(head, trust) if head.digest == digest else None
@@ -266,7 +267,7 @@ class Cache:
                 self._touched[digest] = now
         if touch and counter != "fills":
             # If the directory has vanished or is full, the copy is only evicted sooner.
-            with contextlib.suppress(OSError):
+            with ignoring(OSError):
                 (self._used / digest).touch(mode=0o600)
         return artifact
 

@@ -34,6 +34,7 @@ from laila.system.files.durable_files import (
 )
 from laila.system.files.revalidation import SMB
 from laila.system.runtime.clock import SYSTEM
+from laila.system.runtime.interrupts import ignoring, raise_if_interrupt
 
 _KEPT = ".kept"
 _MARKER = ".marker"
@@ -94,7 +95,7 @@ class KeptOnVolume:
         if not os.path.lexists(self._folder(name)):
             return
         self._delete(name, self._files(name), hold)
-        with contextlib.suppress(OSError):  # there is none, or it has other people's files
+        with ignoring(OSError):  # there is none, or it has other people's files
             self._folder(name).rmdir()
             sync_directory(self._root)
 
@@ -136,8 +137,9 @@ class KeptOnVolume:
             return False
         try:
             os.link(path, new, follow_symlinks=True)
-        except OSError:
+        except OSError as error:
             new.unlink(missing_ok=True)  # NFS may have made it, and lost the answer
+            raise_if_interrupt(error)
             return False
         return True
 
@@ -204,7 +206,7 @@ class ExpiryMarkers:
 
     def remove(self, name: str, hold: WriterHold) -> None:
         """Remove the marker of a version that has gone. One that stays only costs a read, so no error is raised."""
-        with contextlib.suppress(OSError, LockLost):
+        with ignoring(OSError, LockLost):
             if os.path.lexists(self._path(name)):
                 refuse_links(self._root)
                 hold.staging.remove(self._path(name))

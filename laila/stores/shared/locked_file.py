@@ -22,6 +22,7 @@ from laila.stores.shared.store_directory import Fingerprint
 from laila.stores.shared.store_locks import WriterHold
 from laila.system.files.durable_files import reported_unless_missing, share
 from laila.system.files.staging import intercepting
+from laila.system.runtime.interrupts import ignoring
 
 
 class LockedFile:
@@ -106,7 +107,7 @@ class LockedFile:
         self._base = replace(BaseVersion.of(artifact, self._published), next_fence=fence)
         self._previous = artifact
         if artifact.estimated_size > READ_UP_TO:  # it is mapped from the file that the block may overwrite
-            with contextlib.suppress(LailaError, OSError):
+            with ignoring(LailaError, OSError):
                 self._previous = publisher.load_base(self._name, self._base)
 
     def _load_previous(self) -> Artifact:

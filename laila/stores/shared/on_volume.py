@@ -116,7 +116,10 @@ class OnVolume:
         path = self._directory.artifact(name)
         if self._directory.mount.fstype in SMB:
             self._reader.exists(name)  # puts back a file that a dead writer has displaced
-        with self._locks.shared(name, "reading"), refusing_saves(name, path, "reading"):
+        with (
+            self._locks.shared(name, "reading") or contextlib.nullcontext(),
+            refusing_saves(name, path, "reading"),
+        ):
             self._directory.revalidate(path)
             with reported(f"read {path}"):
                 await_current(path, self._directory.mount.fstype)

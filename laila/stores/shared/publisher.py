@@ -58,6 +58,7 @@ from laila.system.files.durable_files import (
 )
 from laila.system.files.reserve import is_full
 from laila.system.runtime.clock import SYSTEM
+from laila.system.runtime.interrupts import ignoring
 
 _PORTION = 64 << 10
 """Bytes that are set aside for a removal on a full volume: for its lock, its directories and its tombstone."""
@@ -115,7 +116,7 @@ class Publisher:
         self._directory.format.write()
         self._directory.reserve.refill(RESERVE)
         self._prepared = True
-        with contextlib.suppress(OSError, LockUnavailable):  # the write that follows reports the same error
+        with ignoring(OSError, LockUnavailable):  # the write that follows reports the same error
             for name, paths in self._directory.unfinished().items():
                 hold = self._locks.lock(name).try_acquire(purpose="sweeping")
                 if hold is not None:
@@ -348,7 +349,7 @@ class Publisher:
         if not isinstance(error.__cause__, OSError):
             return error
         publish_error = storage_error(f"publish {self._directory.artifact(name)}", error.__cause__)
-        with contextlib.suppress(OSError, LailaError):  # if reading fails too, the first error says why
+        with ignoring(OSError, LailaError):  # if reading fails too, the first error says why
             if self.read_current(name) != base.current:
                 risk = "the new version is already in place, but may not survive a power failure"
                 return StorageError(f"{publish_error}; {risk}", reason=publish_error.reason)

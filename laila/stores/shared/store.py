@@ -39,6 +39,7 @@ from laila.system.files.paths import local_path
 from laila.system.runtime.activity import stop_if_abandoned
 from laila.system.runtime.backoff import doubling
 from laila.system.runtime.forks import unlocked_in_child
+from laila.system.runtime.interrupts import pass_on_interrupt
 from laila.trust.keyring import Secret
 
 if TYPE_CHECKING:
@@ -200,8 +201,12 @@ class SharedArtifactStore(Store):
         self._check(name)
         if mode not in ("r", "w"):
             raise BadValue(f"the mode of a locked artifact must be 'r' or 'w', not {mode!r}")
-        with self._engine.reading(name) if mode == "r" else self._engine.writing(name) as path:
-            yield str(path)
+        try:
+            with self._engine.reading(name) if mode == "r" else self._engine.writing(name) as path:
+                yield str(path)
+        except BaseException as error:
+            pass_on_interrupt(error)
+            raise
 
     @logged("create", "name")
     def create(

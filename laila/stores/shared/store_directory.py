@@ -50,6 +50,7 @@ from laila.system.files.reserve import Reserve
 from laila.system.files.revalidation import SMB, list_current, read_current, revalidate
 from laila.system.name_rules import check_name, is_name
 from laila.system.runtime.clock import SYSTEM
+from laila.system.runtime.interrupts import ignoring
 
 SUFFIX = ".maif"
 _TEMPORARY = re.compile(r"\.(?P<name>.+)\.maif\.[0-9a-f]{12}\.tmp", re.DOTALL)
@@ -203,13 +204,13 @@ class LatestVersionFile:
 
     def read(self) -> HighWaterMark | None:
         self._directory.revalidate(self._path)
-        with contextlib.suppress(OSError), closing(os.open(self._path, os.O_RDONLY | os.O_NONBLOCK)) as file:
+        with ignoring(OSError), closing(os.open(self._path, os.O_RDONLY | os.O_NONBLOCK)) as file:
             if match := _LATEST.match(os.read(file, 100)):
                 return HighWaterMark(int(match[1]), match[2].decode())
         return None
 
     def write(self, mark: HighWaterMark) -> None:
-        with contextlib.suppress(OSError):
+        with ignoring(OSError):
             refuse_links(self._path.parent)
             if not self._path.parent.is_dir():
                 make_directory(self._path.parent, below=self._directory.root)
@@ -217,7 +218,7 @@ class LatestVersionFile:
                 os.write(file, f"{mark.sequence:019} {mark.root}\n".encode())
 
     def remove(self) -> None:
-        with contextlib.suppress(OSError):
+        with ignoring(OSError):
             refuse_links(self._path.parent)
             self._path.unlink()
 

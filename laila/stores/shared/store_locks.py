@@ -22,7 +22,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from laila.errors import LockReentered, LockUnavailable
+from laila.errors import LockReentered, LockTimeout, LockUnavailable
 from laila.stores.shared.store_directory import StoreDirectory
 from laila.system.closable import Closable
 from laila.system.files.durable_files import (
@@ -108,12 +108,16 @@ class StoreLocks:
         while True:
             self._directory.require()  # otherwise a lock file would be created in the empty mount point
             self._volume.require()
-            lock = self.lock(name)
-            hold = lock.acquire(self._timeout, purpose=purpose) if wait else lock.try_acquire(purpose=purpose)
-            if hold is None:
-                return None
+            # The lock ends with this stack, also if an interrupt keeps the caller from closing it (locks/blocks.py).
             with contextlib.ExitStack() as undo:
-                undo.enter_context(hold)
+                try:
+                    hold = undo.enter_context(
+                        self.lock(name).hold(self._timeout if wait else 0, purpose=purpose)
+                    )
+                except LockTimeout:
+                    if wait:
+                        raise
+                    return None
                 directory = self._directory
                 staging = Staging(
                     directory.root, directory.staging, name, directory.mount.fstype, check=hold.check
@@ -156,19 +160,20 @@ class StoreLocks:
             return max(0, int(content[:32]))
         return 0
 
-    def shared(self, name: str, purpose: str) -> AbstractContextManager[Hold | None]:
-        """Acquire the shared lock. The context yields None if the volume is read-only for this process.
+    def shared(self, name: str, purpose: str) -> contextlib.ExitStack | None:
+        """Acquire the shared lock, and return the stack that releases it, or None on a read-only volume.
 
         Reading without a lock is safe, because versions are published by rename.
         """
         self._directory.require()  # as in `claim`
-        lock = self.lock(name)
-        try:
-            return lock.acquire(self._timeout, shared=True, purpose=purpose)
-        except LockUnavailable:
-            if not self._on_volume or self._lockable(name):
-                raise
-            return contextlib.nullcontext()
+        with contextlib.ExitStack() as undo:
+            try:
+                undo.enter_context(self.lock(name).shared(purpose=purpose))
+            except LockUnavailable:
+                if not self._on_volume or self._lockable(name):
+                    raise
+                return None
+            return undo.pop_all()
 
     def close(self) -> None:
         if self._owns_service:

@@ -180,10 +180,10 @@ class VersionReader:
             try:
                 locked = self._locks.shared(name, "reading")
             except LockReentered, LockUnavailable:  # this thread is writing it, or there is no lock
-                locked = contextlib.nullcontext()
-            with locked as hold:
-                if hold is None:
-                    raise
+                locked = None
+            if locked is None:
+                raise
+            with locked:
                 return self._retry(name, lambda: attempt(name))
 
     def _retry[T](self, name: str, attempt: Callable[[], T]) -> T:

@@ -21,6 +21,7 @@ from laila.errors import BadConfig, LailaError, StorageError
 from laila.system.files import fs_group
 from laila.system.files.paths import expanded, local_path
 from laila.system.files.revalidation import revalidate
+from laila.system.runtime.interrupts import ignoring
 
 if TYPE_CHECKING:
     from laila.codec import Buffer
@@ -100,7 +101,7 @@ def share(path: Path | int, directory: Path) -> bool:
     """
     if not isinstance(path, int):
         hand_over(path)
-    with contextlib.suppress(OSError):  # a volume without modes, or a file that another user has replaced
+    with ignoring(OSError):  # a volume without modes, or a file that another user has replaced
         group_bits = directory.stat().st_mode & 0o070
         mode = os.stat(path).st_mode  # noqa: PTH116  # the path may be a descriptor
         wanted = mode | (group_bits if stat.S_ISDIR(mode) else group_bits & 0o060)
@@ -120,7 +121,7 @@ def hand_over(path: Path | str) -> None:
     file = Path(path)
     # The owner can replace any part of the path with a link, so the directory is opened once, and no link is followed.
     with (
-        contextlib.suppress(OSError),
+        ignoring(OSError),
         closing(os.open(file.parent, _DIRECTORY & ~os.O_NOFOLLOW)) as directory,
     ):
         owner = os.fstat(directory)
@@ -224,7 +225,7 @@ def sync_file(path: Path | str) -> None:
 
 def start_writing(descriptor: int, at: int) -> None:
     """Start writeback of a file from this offset on, so that a later fsync finishes sooner."""
-    with contextlib.suppress(OSError):  # it is only a hint
+    with ignoring(OSError):  # it is only a hint
         drop_cached(descriptor, at)  # Linux writes dirty pages, and keeps them
 
 
@@ -265,15 +266,15 @@ class AtomicWrite:
             share(self._descriptor, self._directory)
             hand_over(self.path)
         if self._locked:
-            with contextlib.suppress(OSError):  # volumes without flock are refused, or never swept
+            with ignoring(OSError):  # volumes without flock are refused, or never swept
                 fcntl.flock(self._descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
         return self
 
     def __exit__(self, *error: object) -> None:
         if not self._published:
-            with contextlib.suppress(OSError):
+            with ignoring(OSError):
                 self.path.unlink()
-        with contextlib.suppress(OSError):  # an unmounted volume raised at an earlier call
+        with ignoring(OSError):  # an unmounted volume raised at an earlier call
             os.close(self._descriptor)
 
     def write(self, data: Buffer) -> None:

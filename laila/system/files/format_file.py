@@ -6,7 +6,6 @@ directory, for example because they would overlook a new kind of file. A directo
 
 from __future__ import annotations
 
-import contextlib
 import errno
 import math
 import os
@@ -17,6 +16,7 @@ from pathlib import Path
 
 from laila.errors import StorageError
 from laila.system.files.durable_files import closing, make_directory, replace_durably, reported
+from laila.system.runtime.interrupts import ignoring
 from laila.version import LEVEL
 
 # The formats of this build. Shared stores and agents have one, because they may use the same directory.
@@ -96,7 +96,7 @@ class FormatFile:
         parent = self._path.parent
         if parent != self._root and not parent.exists():
             make_directory(parent, below=self._root)
-            with contextlib.suppress(OSError):  # a volume without modes, or another user was first
+            with ignoring(OSError):  # a volume without modes, or another user was first
                 parent.chmod(stat.S_IMODE(self._root.stat().st_mode))
 
     def _stated(self) -> str | None:

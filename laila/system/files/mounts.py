@@ -33,6 +33,7 @@ from laila.system.files.durable_files import (
     reported,
 )
 from laila.system.files.revalidation import NFS, SMB
+from laila.system.runtime.interrupts import ignoring, raise_if_interrupt
 
 ONE_KERNEL = frozenset({
     "ext2", "ext3", "ext4", "xfs", "btrfs", "tmpfs", "overlay", "zfs", "f2fs", "apfs", "hfs",
@@ -136,6 +137,7 @@ def mount_of(path: str | os.PathLike[str] | int) -> Mount:
         number = _mount_number(where)
         table = MOUNTINFO.read_bytes().decode("utf-8", "backslashreplace")
     except OSError as error:
+        raise_if_interrupt(error)
         raise StorageError(
             f"the mount of {path} cannot be determined ({error.strerror or error}); /proc is needed for that",
             reason="ENOENT",
@@ -238,7 +240,7 @@ def _client_options(point: str) -> set[str]:
     for process in _PROC.iterdir():
         if not process.name.isdigit():
             continue
-        with contextlib.suppress(OSError):  # the process ended, or belongs to another user
+        with ignoring(OSError):  # the process ended, or belongs to another user
             argv = (process / "cmdline").read_bytes().decode("utf-8", "backslashreplace").split("\0")
             same_namespace = (process / "ns/mnt").stat().st_ino == (_PROC / "self/ns/mnt").stat().st_ino
             if any(_names_mount_point(argument, point, same_namespace) for argument in argv[1:]):
@@ -266,7 +268,7 @@ def _translators(mount: Mount) -> set[str]:
     """The active caches of a GlusterFS client for this mount, each as an option."""
     if mount.fstype != "fuse.glusterfs":
         return set()
-    with contextlib.suppress(OSError):  # only the root of a volume has this directory
+    with ignoring(OSError):  # only the root of a volume has this directory
         names = os.listdir(f"{mount.point}/.meta/graphs/active")  # noqa: PTH208  # only the names are needed
         return {
             f"performance.{kind}" for kind in _TRANSLATORS if any(name.endswith(f"-{kind}") for name in names)
@@ -278,7 +280,7 @@ def _moosefs_options(mount: Mount) -> set[str]:
     """The options with which a MooseFS client keeps locks to itself, if this process may read them."""
     if mount.fstype != "fuse.mfs":
         return set()
-    with contextlib.suppress(OSError):
+    with ignoring(OSError):
         lines = Path(mount.point, ".params").read_text(errors="replace").splitlines()
         return {name for name in ("mfsnobsdlocks", "mfsnoposixlocks") if f"{name}: (defined)" in lines}
     return set()
@@ -317,7 +319,7 @@ def require_mounted(root: Path, home: Path | None = None) -> None:
 
 def remember(root: Path, home: Path | None = None) -> None:
     """Record the mount point of the disk that a store in `root` is on. Errors are ignored."""
-    with contextlib.suppress(LailaError, OSError):
+    with ignoring(LailaError, OSError):
         mount = mount_of(root)
         record = _record(root, home)
         text = "" if mount.point == "/" else f"{mount.point}\n{mount}"
@@ -338,7 +340,7 @@ class Disk:
         self.point = ""
         self.fstype = ""
         self._known: tuple[int, int] | None = None
-        with contextlib.suppress(StorageError, OSError):  # without /proc no exchange is noticed
+        with ignoring(StorageError, OSError):  # without /proc no exchange is noticed
             mount = mount_of(path)
             self.point = mount.point
             self.fstype = mount.fstype
@@ -348,7 +350,7 @@ class Disk:
         """Whether another file system is mounted at the mount point; False for the root file system."""
         if self._known is None or self.point == "/":
             return False
-        with contextlib.suppress(StorageError, OSError):
+        with ignoring(StorageError, OSError):
             return mount_of(self._path).point == self.point and self._now() != self._known
         return False
 

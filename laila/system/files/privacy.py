@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import IO, Any
 
 from laila.errors import BadConfig
+from laila.system.runtime.interrupts import ignoring
 
 _GROUP_AND_OTHERS = stat.S_IRWXG | stat.S_IRWXO
 _OF_EMPTY_FOLDERS = ("lost+found", ".gitkeep", ".keep", ".DS_Store")
@@ -25,7 +26,7 @@ def make_private(stream: IO[Any], name: str) -> None:
     mode = os.fstat(descriptor).st_mode
     if not stat.S_ISREG(mode) or not mode & _GROUP_AND_OTHERS:
         return
-    with contextlib.suppress(OSError):  # the mode tells, since some file systems ignore the call
+    with ignoring(OSError):  # the mode tells, since some file systems ignore the call
         os.fchmod(descriptor, stat.S_IMODE(mode) & ~_GROUP_AND_OTHERS)
     if os.fstat(descriptor).st_mode & _GROUP_AND_OTHERS:
         raise BadConfig(

@@ -8,7 +8,6 @@ share that descriptor and take turns. On the server both kinds are the same byte
 
 from __future__ import annotations
 
-import contextlib
 import errno
 import fcntl
 import os
@@ -17,6 +16,7 @@ import weakref
 from collections.abc import Callable
 
 from laila.system.runtime.forks import in_child
+from laila.system.runtime.interrupts import ignoring
 
 OPEN_FLAGS = os.O_SYNC
 """Add these when opening the file: with them it does not share a handle with the `flock` of another program."""
@@ -83,7 +83,7 @@ class RecordLock:
         if fd < 0 or self._pid != os.getpid():
             return
         file = self._file
-        with file.mutex, contextlib.suppress(OSError):  # a volume that went away has released the lock
+        with file.mutex, ignoring(OSError):  # a volume that went away has released the lock
             file.users -= 1
             file.holders -= self._holds
             if not file.users:
@@ -97,7 +97,7 @@ def _leave_to_parent() -> None:
     global _files_mutex  # another thread of the parent may have held it
     _files_mutex = threading.RLock()
     for file in _files.values():
-        with contextlib.suppress(OSError):
+        with ignoring(OSError):
             os.close(file.fd)
     _files.clear()
 

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import contextlib
 import errno
 import os
 from dataclasses import dataclass
 from pathlib import Path
 
 from laila.system.files.durable_files import closing, open_shared, refuse_links
+from laila.system.runtime.interrupts import ignoring
 
 _BLOCK = 1 << 20
 _MIN_KEPT_FREE = 2 << 20
@@ -61,7 +61,7 @@ class Reserve:
         """Make the reserve take at least this many bytes, or else as large a part of them as there is space for."""
         present = self.size()
         for wanted in (size, size // 2, size // 4):
-            with contextlib.suppress(OSError):
+            with ignoring(OSError):
                 if wanted > present:
                     self.resize(wanted)
                 return
@@ -69,7 +69,7 @@ class Reserve:
     def release(self, size: int | None = None) -> None:
         """Give back this many bytes, or all. The file stays, since creating one takes space as well."""
         if present := self.size():
-            with contextlib.suppress(OSError):
+            with ignoring(OSError):
                 self.resize(0 if size is None else max(0, present - size))
 
 

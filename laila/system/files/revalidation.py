@@ -23,6 +23,7 @@ from pathlib import Path
 
 from laila.errors import LailaError
 from laila.system import libc
+from laila.system.runtime.interrupts import ignoring
 
 NFS = frozenset({"nfs", "nfs4"})
 """The file system types of NFS mounts."""
@@ -69,7 +70,7 @@ def refresh_directory(path: str | os.PathLike[str]) -> bool:
 def _find_if_listed(path: str) -> None:
     """Make NFS find a file that it remembers as missing, although the server lists it. Never raises."""
     for _ in range(_REPAIR_ATTEMPTS):
-        with contextlib.suppress(OSError):
+        with ignoring(OSError):
             if os.path.lexists(path):
                 return
             drop_pages(Path(path).parent)
@@ -90,7 +91,7 @@ def drop_pages(path: str | os.PathLike[str]) -> None:
     """Drop the cached contents of a file or directory, if it exists. macOS has no call for that."""
     if not hasattr(os, "posix_fadvise"):
         return
-    with contextlib.suppress(OSError):
+    with ignoring(OSError):
         descriptor = os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
         try:
             os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_DONTNEED)
@@ -103,7 +104,7 @@ def _look_up_again(path: str | os.PathLike[str]) -> None:
 
     It does so before it creates a link. Nothing is created, because a directory cannot be linked.
     """
-    with contextlib.suppress(OSError):
+    with ignoring(OSError):
         os.link(os.path.dirname(path), path)  # noqa: PTH120  # faster than Path
 
 

@@ -53,6 +53,7 @@ from laila.system.files.durable_files import (
 )
 from laila.system.files.revalidation import MISSING, SMB, refresh_listing, revalidate
 from laila.system.runtime.forks import in_child
+from laila.system.runtime.interrupts import ignoring
 
 EVIDENCE_LIFETIME = 24 * 3600.0
 """Seconds for which the files in `revoked` are kept."""
@@ -172,9 +173,9 @@ class Staging:
 
     def __exit__(self, *error: object) -> None:
         for path in self._leftovers:
-            with contextlib.suppress(OSError):
+            with ignoring(OSError):
                 self._discard(path)
-        with contextlib.suppress(OSError):  # it was revoked, or will be
+        with ignoring(OSError):  # it was revoked, or will be
             os.rmdir(self._path)  # noqa: PTH106  # it is a str
             if self._took_spare:
                 (self._parent / _SPARE).mkdir()
@@ -188,7 +189,7 @@ class Staging:
             self._publish(staged, target, dir_fd)
         except BaseException:
             if displaced is not None:
-                with contextlib.suppress(OSError):  # then the next holder does it
+                with ignoring(OSError):  # then the next holder does it
                     _put_back(Path(displaced), self._root)
             raise
         if displaced is not None:
@@ -355,7 +356,7 @@ class Staging:
         if self._name not in names:
             raise self._lost()
         for missing in {_REVOKED, _SPARE}.difference(names):
-            with contextlib.suppress(OSError):  # another holder was first, or the volume is full
+            with ignoring(OSError):  # another holder was first, or the volume is full
                 os.mkdir(missing, dir_fd=parent)
                 _copy_mode(self._parent / missing, os.fstat(parent))
         others = [name for name in names if name != self._name and self._excludes(name)]
@@ -411,7 +412,7 @@ def _discard_content(name: str, revoked: int, *, is_new: bool) -> None:
     if stat.S_ISDIR(status.st_mode):
         return
     if not (is_new and status.st_nlink > 1):  # otherwise it was published by a link, and is no evidence
-        with contextlib.suppress(OSError):  # the volume is full, or the file is open on an SMB client
+        with ignoring(OSError):  # the volume is full, or the file is open on an SMB client
             empty = f"{secrets.token_hex(8)}{TEMPORARY}"
             os.close(
                 os.open(empty, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o444, dir_fd=revoked)
@@ -423,7 +424,7 @@ def _discard_content(name: str, revoked: int, *, is_new: bool) -> None:
 
 def _remove_old_evidence(revoked: int) -> None:
     for name in os.listdir(revoked):  # it is a descriptor
-        with contextlib.suppress(OSError):
+        with ignoring(OSError):
             if (
                 time.time() - os.stat(name, dir_fd=revoked, follow_symlinks=False).st_ctime
                 > EVIDENCE_LIFETIME
@@ -443,7 +444,7 @@ def _unless_missing() -> Iterator[None]:
 def _copy_mode(directory: StrPath, model: os.stat_result) -> None:
     """Let every user who may write in the model write in the directory, whatever the umask."""
     wanted = stat.S_IMODE(model.st_mode) & ~stat.S_ISVTX
-    with contextlib.suppress(OSError):  # a volume without modes, or the directory of another user
+    with ignoring(OSError):  # a volume without modes, or the directory of another user
         if stat.S_IMODE(os.lstat(directory).st_mode) != wanted:
             os.chmod(directory, wanted)  # noqa: PTH101  # it may be a str
     hand_over(os.fspath(directory))

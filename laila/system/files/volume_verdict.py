@@ -31,6 +31,7 @@ from laila.system.files.durable_files import closing
 from laila.system.files.mounts import Mount, mount_of, nearest_existing
 from laila.system.files.paths import local_path
 from laila.system.files.revalidation import SMB, revalidate
+from laila.system.runtime.interrupts import raise_if_interrupt
 from laila.system.tables import build
 
 SAFE = "SAFE"
@@ -225,6 +226,7 @@ def find_verdict(
         except FileNotFoundError:
             continue
         except (OSError, ValueError, RecursionError) as error:
+            raise_if_interrupt(error)
             why_not = f"{parent / LAILA / FILE} is ignored: {error}"
             continue
         if mount_of(parent).point != mount.point:

@@ -7,6 +7,7 @@ waits for only while the server keeps answering. If the program lives on, as a n
 
 from __future__ import annotations
 
+import contextlib
 import math
 import signal
 import sys
@@ -15,6 +16,9 @@ import time
 import traceback
 from collections.abc import Callable, Iterator
 from contextvars import copy_context
+from types import TracebackType
+
+from laila.errors import LailaError
 
 PATIENCE = 1.0
 """Seconds without an answer after which an interrupted program stops waiting for a clean-up."""
@@ -73,18 +77,59 @@ def is_from_signal_handler(error: BaseException) -> bool:
     """Return whether a signal handler has raised this, as for the time limit of a job. It is meant for the program."""
     if threading.current_thread() is not threading.main_thread():
         return False
+    if isinstance(error, OSError) and error.errno is not None:  # a system call has failed, which is frequent
+        return False
     handlers = (signal.getsignal(number) for number in signal.valid_signals())
     functions = {getattr(getattr(handler, "func", handler), "__code__", None) for handler in handlers}
     return any(frame.f_code in functions for frame, _ in traceback.walk_tb(error.__traceback__))
 
 
-def raise_signal_behind(error: BaseException) -> None:
-    """Raise the exception of a signal handler, if an error says that it was the cause. It is no sign of damage."""
-    cause = error.__cause__
-    while cause is not None:
-        if is_from_signal_handler(cause):
-            raise cause from None
+def is_interrupt(error: BaseException) -> bool:
+    """Return whether this is Ctrl-C or the like, the exception of a signal handler, or an error that one has caused."""
+    return _interrupt_behind(error) is not None
+
+
+def _interrupt_behind(error: BaseException) -> BaseException | None:
+    cause: BaseException | None = error
+    # Looking for a handler takes a while, and laila's own errors are frequent.
+    while isinstance(cause, LailaError) or (
+        isinstance(cause, Exception) and not is_from_signal_handler(cause)
+    ):
         cause = cause.__cause__
+    return cause
+
+
+class ignoring(contextlib.suppress):
+    """Like `contextlib.suppress`, but not for a signal handler's exception, such as a TimeoutError."""
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> bool:
+        return error is not None and super().__exit__(kind, error, trace) and not is_interrupt(error)
+
+
+def raise_if_interrupt(error: BaseException) -> None:
+    """Raise the exception of a signal handler that was caught with other errors, or that has caused this one."""
+    if isinstance(cause := _interrupt_behind(error), Exception):
+        raise cause from None
+
+
+def pass_on_interrupt(error: BaseException) -> None:
+    """Prepare the error that ends a call for the program, if a signal handler has caused it.
+
+    Its traceback would keep alive what the call had taken, such as a locked file that it had not yet noted anywhere,
+    and a notebook keeps the last traceback. So laila's frames drop their variables. If laila has wrapped the
+    handler's exception in an error of its own, that exception is raised.
+    """
+    if (cause := _interrupt_behind(error)) is None:
+        return
+    for interrupt in (error, cause):
+        for frame, _ in traceback.walk_tb(interrupt.__traceback__):
+            if frame.f_globals.get("__name__", "").partition(".")[0] in ("laila", "contextlib"):
+                with contextlib.suppress(RuntimeError):  # it is still running
+                    frame.clear()
+    if isinstance(error, LailaError):
+        raise cause from None
 
 
 def note_interrupt() -> None:

@@ -1,0 +1,109 @@
+"""An exception at any line of a call on a directory leaves its locks free. No lease ends them there."""
+
+import fcntl
+import gc
+import os
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+import laila
+from laila.locks import connect
+from laila.maif import create_maif
+from tests.support.signals import at_line, lines_of, noted, on_signal, sample
+
+__all__ = ["on_signal"]
+pytestmark = [pytest.mark.real, pytest.mark.linux]
+
+
+def assert_free(path):
+    with path.open("rb") as file:
+        fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+
+
+@contextmanager
+def lock(directory):
+    def work():
+        with service.lock("report", timeout=5) as hold:
+            hold.check()
+
+    with connect(str(directory)) as service:
+        yield work, lambda: assert_free(directory / "report.lock")
+
+
+@contextmanager
+def edit(directory):
+    def work():
+        with store.edit("plan"):
+            pass
+
+    with laila.SharedArtifactStore(directory, timeout=5) as store:
+        store.create("plan", "first")
+        yield work, lambda: assert_free(directory / "plan.lock")
+
+
+@contextmanager
+def save(directory):
+    def work():
+        artifact = create_maif("planner")
+        artifact.add_text("Ship on Friday")
+        store.save("plan", artifact)
+
+    with laila.SharedArtifactStore(directory, timeout=5) as store:
+        yield work, lambda: assert_free(directory / "plan.lock")
+
+
+@contextmanager
+def embedded(directory):
+    def work():
+        connection.update("visits", lambda count: count + 1, default=0, timeout=30)
+
+    def check():
+        other.submit(work).result()
+        (path,) = directory.rglob(".laila/lock")
+        assert_free(path)
+
+    with laila.connect(f"{directory}/data?application=shop") as connection, ThreadPoolExecutor(1) as other:
+        yield work, check
+
+
+@pytest.fixture
+def directory(tmp_path):
+    """An exception between `os.open` and the next line loses a descriptor. Python cannot prevent that."""
+    yield tmp_path
+    gc.collect()
+    for descriptor in Path("/proc/self/fd").iterdir():
+        if descriptor.resolve().is_relative_to(tmp_path):
+            os.close(int(descriptor.name))
+
+
+@pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")  # the member was about to start it
+@pytest.mark.parametrize("kind", [KeyboardInterrupt, TimeoutError])
+@pytest.mark.parametrize("calls", [lock, edit, save, embedded])
+def test_an_exception_at_any_line_reaches_the_program_and_leaves_the_locks_free(
+    directory, on_signal, calls, kind, monkeypatch
+):
+    def interrupt(*_):
+        raise kind
+
+    monkeypatch.setattr("laila.system.runtime.interrupts.RECENT", 0.0)
+    on_signal(interrupt)
+    interruptions = 0
+    with calls(directory) as (work, check):
+        work()
+        lines = sample(lines_of(work))
+        for line in lines:
+            sent = []
+            try:
+                at_line(line, work, sent)
+            except kind:
+                interruptions += 1
+                with noted(line):
+                    check()  # while the traceback lives, as it does in a notebook
+            else:
+                assert not sent, f"the exception at {line} was swallowed"
+            with noted(line):
+                work()
+    assert interruptions > len(lines) / 2
