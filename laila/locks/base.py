@@ -241,6 +241,10 @@ class Hold(ABC):
         self._unlock_later()
         self._unregister()
 
+    def _abandon_if_held(self) -> None:
+        if not self._released.locked():
+            self._abandon()
+
     def _unregister(self) -> None:
         key = self._lock.name, self._owner
         if self._lock._holds.get(key) is self:  # the same caller may have a new hold by the next call
@@ -302,7 +306,7 @@ class _BlockManager(ABC):
 
     def __init__(self) -> None:
         self._wrapped: dict[Hold, bool] = {}
-        """The holds that were entered without a block, oldest first: shared ones, or lost ones."""
+        """The holds that a wrapper such as `ExitStack` has entered, oldest first: shared ones, or lost ones."""
 
     @abstractmethod
     def _request(self) -> tuple[Lock, float | None, bool, str]:

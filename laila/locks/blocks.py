@@ -10,16 +10,21 @@ looks `__exit__` up before it calls `__enter__`, and keeps the result for exactl
                     the callback of the weak reference releases the hold
 
 A block that ends normally drops that reference first, because Python loses a signal's exception in such a callback.
-`ExitStack` has a block too. A wrapper that calls the methods of the class has none.
+A wrapper such as `ExitStack` has no block: after `pop_all`, its program may drop it and release the hold itself.
 """
 
 from __future__ import annotations
 
+import sys
 import threading
 import weakref
 from collections.abc import Callable
 from functools import partial
+from opcode import opmap
 from typing import Any
+
+_WITH = opmap["LOAD_SPECIAL"]
+"""The instruction with which a `with` statement looks up its methods."""
 
 
 class Block:
@@ -42,7 +47,7 @@ class Block:
         self.hold = None
 
     def _dropped(self, _: object) -> None:
-        self.hold._abandon()  # noqa: SLF001
+        self.hold._abandon_if_held()  # noqa: SLF001
 
 
 class _Latest(threading.local):
@@ -61,6 +66,9 @@ class BlockExit[T]:
     def __get__(self, manager: object, _: type | None = None) -> Callable[..., T]:
         if manager is None:
             return self._end_in_wrapper
+        caller = sys._getframe(1)
+        if caller.f_code.co_code[caller.f_lasti] != _WITH:
+            return partial(self._end_in_wrapper, manager)
         block = Block()
         end = partial(self._end, manager, block)
         block.exit = weakref.ref(end)

@@ -817,3 +817,13 @@ def python(code: str, place: Path) -> Iterator[subprocess.Popen[bytes]]:
 def seen_by_kernel(path: Path) -> bool:
     """Whether /proc/locks shows this held file; on some file systems its device has another number there."""
     return f":{path.stat().st_ino} " in Path("/proc/locks").read_text()
+
+
+def test_a_hold_outlives_the_exit_stack_that_has_given_it_up(tmp_path):
+    with FlockService(tmp_path) as service, FlockService(tmp_path) as other:
+        with contextlib.ExitStack() as stack:
+            hold = stack.enter_context(service.lock("report"))
+            stack.pop_all()
+        assert not hold.lost
+        assert other.lock("report").try_acquire() is None
+        hold.release()

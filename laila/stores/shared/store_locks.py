@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import contextlib
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from pathlib import Path
@@ -108,12 +108,9 @@ class StoreLocks:
         while True:
             self._directory.require()  # otherwise a lock file would be created in the empty mount point
             self._volume.require()
-            # The lock ends with this stack, also if an interrupt keeps the caller from closing it (locks/blocks.py).
             with contextlib.ExitStack() as undo:
                 try:
-                    hold = undo.enter_context(
-                        self.lock(name).hold(self._timeout if wait else 0, purpose=purpose)
-                    )
+                    hold = undo.enter_context(self._holding(name, self._timeout if wait else 0, purpose))
                 except LockTimeout:
                     if wait:
                         raise
@@ -132,6 +129,14 @@ class StoreLocks:
                 if fence > current:
                     return WriterHold(hold, staging, fence, undo.pop_all(), self._volume)
             seen = current  # another holder may have overtaken it: a new hold is later than that version
+
+    @contextlib.contextmanager
+    def _holding(
+        self, name: str, timeout: float | None, purpose: str, *, shared: bool = False
+    ) -> Iterator[Hold]:
+        """Hold a lock. It also ends if an interrupt makes the caller drop this generator unfinished."""
+        with self.lock(name).hold(timeout, shared=shared, purpose=purpose) as hold:
+            yield hold
 
     def settled(self, name: str) -> AbstractContextManager[object]:
         """Keep writers out, and finish what a dead one has left, if this process can. See staging.py on SMB."""
@@ -168,7 +173,7 @@ class StoreLocks:
         self._directory.require()  # as in `claim`
         with contextlib.ExitStack() as undo:
             try:
-                undo.enter_context(self.lock(name).shared(purpose=purpose))
+                undo.enter_context(self._holding(name, self._timeout, purpose, shared=True))
             except LockUnavailable:
                 if not self._on_volume or self._lockable(name):
                     raise

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from laila.system.files.durable_files import closing, open_shared, refuse_links
-from laila.system.runtime.interrupts import ignoring
+from laila.system.runtime.interrupts import ignoring, raise_if_interrupt
 
 _BLOCK = 1 << 20
 _MIN_KEPT_FREE = 2 << 20
@@ -41,7 +41,8 @@ class Reserve:
     def size(self) -> int:
         try:
             return self.path.stat().st_size
-        except OSError:
+        except OSError as error:
+            raise_if_interrupt(error)
             return 0
 
     def resize(self, size: int) -> None:
