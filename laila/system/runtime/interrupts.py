@@ -91,12 +91,16 @@ def is_interrupt(error: BaseException) -> bool:
 
 def _interrupt_behind(error: BaseException) -> BaseException | None:
     cause: BaseException | None = error
-    # Looking for a handler takes a while, and laila's own errors are frequent.
-    while isinstance(cause, LailaError) or (
-        isinstance(cause, Exception) and not is_from_signal_handler(cause)
-    ):
+    seen = set()  # `raise error from error` makes a cycle
+    while cause is not None and id(cause) not in seen:
+        if not isinstance(cause, Exception):
+            return cause
+        # Looking for a handler takes a while, and laila's own errors are frequent.
+        if not isinstance(cause, LailaError) and is_from_signal_handler(cause):
+            return cause
+        seen.add(id(cause))
         cause = cause.__cause__
-    return cause
+    return None
 
 
 class ignoring(contextlib.suppress):
