@@ -166,8 +166,9 @@ def test_no_shared_write_is_acknowledged_after_the_adoption(
     before_its_rename = Stopped(lambda: store.add("plan", "late"), 1, only=["rename"])
     with ReplicatedStore(site.directories) as replicated:
         assert isinstance(before_its_rename.finish(), StorageError)
-        with pytest.raises(StorageError, match="open it with ReplicatedStore"):
+        with pytest.raises(StorageError, match="open it with ReplicatedStore") as raised:
             store.create("notes", "later")
+        assert raised.value.__cause__ is not raised.value
         assert not site.file("notes").exists()
         assert replicated.load("plan").texts == ["one"]
 

@@ -330,7 +330,9 @@ class Publisher:
                     before_publish=lambda: self._check_before_rename(name, base, hold),
                 )
         except StorageError as error:
-            raise self._save_error(name, base, error) from error
+            if not isinstance(error.__cause__, OSError):
+                raise
+            raise self._save_error(name, base, error.__cause__) from error
         share(path, path.parent)
         mark = HighWaterMark(saved.sequence, saved.root)
         latest = LatestVersionFile(self._directory, name)
@@ -344,11 +346,9 @@ class Publisher:
         with self._guard.after_saving(name):
             self._guard.record(name, mark)
 
-    def _save_error(self, name: str, base: BaseVersion, error: StorageError) -> StorageError:
+    def _save_error(self, name: str, base: BaseVersion, error: OSError) -> StorageError:
         """The error of a failed save, with advice, and a note if the new version is in place regardless."""
-        if not isinstance(error.__cause__, OSError):
-            return error
-        publish_error = storage_error(f"publish {self._directory.artifact(name)}", error.__cause__)
+        publish_error = storage_error(f"publish {self._directory.artifact(name)}", error)
         with ignoring(OSError, LailaError):  # if reading fails too, the first error says why
             if self.read_current(name) != base.current:
                 risk = "the new version is already in place, but may not survive a power failure"
