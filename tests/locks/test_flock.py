@@ -188,8 +188,8 @@ class TestFlock(LockConformance):
 
     def test_a_task_may_ask_again_while_its_cancelled_release_runs(self, service, monkeypatch):
         lock, may_unlock = service.lock("a"), threading.Event()
-        unlock = lock.state.release
-        monkeypatch.setattr(lock.state, "release", lambda file: may_unlock.wait(SOON) and unlock(file))
+        unlock = lock.state.unlock
+        monkeypatch.setattr(lock.state, "unlock", lambda file: may_unlock.wait(SOON) and unlock(file))
 
         async def main() -> None:
             with pytest.raises(asyncio.CancelledError):
