@@ -20,6 +20,7 @@ from typing import Any, NamedTuple
 from laila.artifacts.canonical import check_keys, json_bytes
 from laila.errors import BadValue, LimitExceeded, UnsupportedType
 from laila.system.name_rules import check_name
+from laila.system.runtime.causes import cause_chain
 from laila.system.tables import build
 
 ACTIVE = "active"
@@ -154,21 +155,19 @@ def failure_text(error: BaseException | str) -> str:
     """
     if isinstance(error, str):
         return error[:MAX_ERROR] or "an error without a message"
-    chain: dict[int, BaseException] = {}
-    cause: BaseException | None = error
-    while cause is not None and id(cause) not in chain:
-        chain[id(cause)] = cause
-        if isinstance(cause, BaseExceptionGroup):
-            cause = cause.exceptions[0]
-        else:
-            cause = cause.__cause__ or (None if cause.__suppress_context__ else cause.__context__)
-    shown = list(chain.values())
+    shown = list(cause_chain(error, _shown_cause))
     del shown[_MAX_CAUSES - 1 : -1]  # the original error says most
     parts = [_last_lines(cause) for cause in shown]
     if len(text := _CAUSED_BY.join(parts)) <= MAX_ERROR:
         return text
     length = MAX_ERROR // len(parts) - len(_CAUSED_BY)
     return _CAUSED_BY.join(part[:length] for part in parts)
+
+
+def _shown_cause(error: BaseException) -> BaseException | None:
+    if isinstance(error, BaseExceptionGroup):
+        return error.exceptions[0]
+    return error.__cause__ or (None if error.__suppress_context__ else error.__context__)
 
 
 def _last_lines(error: BaseException) -> str:

@@ -16,6 +16,7 @@ from urllib.parse import quote, unquote_plus, unquote_to_bytes, urlsplit
 
 from laila.errors import BadConfig, LailaError, LockRefused, LockUnavailable
 from laila.system import units
+from laila.system.runtime.causes import cause_chain
 
 LOGIN_ADVICE = "check that it is running and accepts this user"
 _HIDDEN = "***"
@@ -223,16 +224,17 @@ def causes(error: BaseException) -> Iterator[BaseException]:
     If the program makes the request inside an `except` block of its own, Python chains that exception too. It is left
     out, because it was caught in a frame through which this error has not passed.
     """
-    while True:
-        yield error
-        context = error.__context__
-        frames = {frame for frame, _ in traceback.walk_tb(error.__traceback__)}
-        if error.__cause__ is not None:
-            error = error.__cause__
-        elif context is not None and context.__traceback__ and context.__traceback__.tb_frame in frames:
-            error = context
-        else:
-            return
+    return cause_chain(error, _cause_in_request)
+
+
+def _cause_in_request(error: BaseException) -> BaseException | None:
+    if error.__cause__ is not None:
+        return error.__cause__
+    context = error.__context__
+    frames = {frame for frame, _ in traceback.walk_tb(error.__traceback__)}
+    if context is not None and context.__traceback__ and context.__traceback__.tb_frame in frames:
+        return context
+    return None
 
 
 def one_line(error: BaseException | str) -> str:

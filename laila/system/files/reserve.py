@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from laila.system.files.durable_files import closing, open_shared, refuse_links
+from laila.system.runtime.causes import cause_chain
 from laila.system.runtime.interrupts import ignoring, raise_if_interrupt
 
 _BLOCK = 1 << 20
@@ -22,11 +23,10 @@ def kept_free(disk_size: int) -> int:
 
 def is_full(error: BaseException | None) -> bool:
     """Whether this error, or one that has caused it, says that a disk or a quota is full."""
-    while error is not None:
-        reason = getattr(error, "reason", None) or errno.errorcode.get(getattr(error, "errno", 0))
+    for cause in cause_chain(error):
+        reason = getattr(cause, "reason", None) or errno.errorcode.get(getattr(cause, "errno", 0))
         if reason in ("ENOSPC", "EDQUOT"):
             return True
-        error = error.__cause__
     return False
 
 

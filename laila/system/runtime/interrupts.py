@@ -19,6 +19,7 @@ from contextvars import copy_context
 from types import TracebackType
 
 from laila.errors import LailaError
+from laila.system.runtime.causes import cause_chain
 
 PATIENCE = 1.0
 """Seconds without an answer after which an interrupted program stops waiting for a clean-up."""
@@ -90,16 +91,12 @@ def is_interrupt(error: BaseException) -> bool:
 
 
 def _interrupt_behind(error: BaseException) -> BaseException | None:
-    cause: BaseException | None = error
-    seen = set()  # `raise error from error` makes a cycle
-    while cause is not None and id(cause) not in seen:
+    for cause in cause_chain(error):
         if not isinstance(cause, Exception):
             return cause
         # Looking for a handler takes a while, and laila's own errors are frequent.
         if not isinstance(cause, LailaError) and is_from_signal_handler(cause):
             return cause
-        seen.add(id(cause))
-        cause = cause.__cause__
     return None
 
 
