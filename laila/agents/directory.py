@@ -221,7 +221,7 @@ class AgentDirectory(Closable):
         ).describe_all()
 
     def _describe(self, results: Iterable[StoredResult]) -> list[dict[str, Any]]:
-        described = [stored.describe() | {"registered": False} for stored in results]
+        described: list[dict[str, Any]] = [stored.describe() | {"registered": False} for stored in results]
         trusted = [result for result in described if result["status"] == "ok"]
         agents = self._registry.usable(list({result["agent_id"] for result in trusted}))
         for result in trusted:
@@ -256,15 +256,15 @@ class AgentDirectory(Closable):
             result = self._poll_result(task_id, is_new=True)
         return result
 
-    async def wait_result_async[T](self, task_id: str, timeout: float | None = None) -> dict[str, Any]:
+    async def wait_result_async(self, task_id: str, timeout: float | None = None) -> dict[str, Any]:
         """`wait_result` for coroutines. It reads in a thread, so a slow volume does not block the event loop."""
         import asyncio  # importing it costs more than this module, and only this method needs it
 
         pauses = self._pauses(timeout)
         activity = Activity()  # so that a cancelled task leaves no thread that waits for the end of an outage
 
-        async def step(work: Callable[..., T], *arguments: object) -> T:
-            run = partial(pauses.deadline.run, activity.run, work, *arguments)
+        async def step[T](work: Callable[..., T], *arguments: object) -> T:
+            run: Callable[[], T] = partial(pauses.deadline.run, activity.run, work, *arguments)
             return await in_thread(run, cancel=activity.abandon)
 
         while (result := await step(self._poll_result, task_id)) is None:

@@ -207,7 +207,7 @@ def _survey(table: Table, application: str, largest: int) -> list[object]:
 
 
 _FIELDS = frozenset(TableRequest._fields)
-_DEFAULTS = TableRequest._field_defaults | {"keys": [], "calls": []}
+_DEFAULTS: dict[str, Any] = TableRequest._field_defaults | {"keys": [], "calls": []}
 
 
 class TableWait(RepeatedRead):

@@ -294,4 +294,5 @@ def _keys(answer: dict[str, Any], index: int) -> list[dict[str, str]]:
 
 
 def _holder(entry: dict[str, str], token: int) -> Holder:
-    return Holder(*[*json.loads(from_base64(entry["value"]))[1:], token])
+    _, node, host, pid, since, purpose = json.loads(from_base64(entry["value"]))
+    return Holder(node, host, pid, since, purpose, token)

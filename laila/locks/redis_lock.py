@@ -318,7 +318,10 @@ class RedisService(LockService):
 
     def _inspect(self, lock: Lock) -> tuple[Holder | None, str]:
         token, record, readers = self.run(INSPECT, self.keys(lock.name))
-        holder = Holder(*[*json.loads(record), int(token)]) if record else None
+        holder = None
+        if record:
+            node, host, pid, since, purpose = json.loads(record)
+            holder = Holder(node, host, pid, since, purpose, int(token))
         return holder, f"{readers} shared holders" if int(readers) else ""
 
     def renew(self, requests: list[RedisHold], timeout: float) -> None:

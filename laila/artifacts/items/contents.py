@@ -250,7 +250,8 @@ def item(index: int, block: PendingBlock) -> dict[str, Any]:
 
 def preview(index: int, block: PendingBlock) -> dict[str, Any]:
     """Return an `item` with only the beginning of its content, and with its stored size as `bytes`."""
-    shown = item(index, replace(block, data=block.data[:_PREVIEW])) | {"bytes": len(block.data)}
+    shown = item(index, replace(block, data=block.data[:_PREVIEW]))
+    shown["bytes"] = len(block.data)
     if shown["type"] == "binary" and shown["metadata"].get(CONTENT_TYPE) == COMPRESSED:
         shown["type"] = "embeddings"
     return shown

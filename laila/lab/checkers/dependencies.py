@@ -204,7 +204,8 @@ class LevelCheck:
         The graph has the snapshot of a transaction as 2n, and its commit as 2n + 1. The pairs begin in the order of
         their ends, which is nearly always right. Only those on a cycle are reversed, each in its own branch.
         """
-        known = {2 * a: {2 * a + 1} for a in component} | {2 * a + 1: set() for a in component}
+        known = {2 * a: {2 * a + 1} for a in component}
+        known.update({2 * a + 1: set() for a in component})
         for a in component:
             for b in self.edges[a].keys() & component:
                 missed = self.edges[a][b][0] == RW

@@ -166,5 +166,5 @@ def _reported_free_bytes(session: LailaSession, node: str) -> int:
 
 
 def _replica_status(session: LailaSession, node: str) -> Mapping[str, Any]:
-    served = session.must(node, "status")["status"]["replicas"]
+    served: list[Mapping[str, Any]] = session.must(node, "status")["status"]["replicas"]
     return next(replica for replica in served if replica["store"] == store_of(session.topology))
