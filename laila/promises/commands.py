@@ -79,7 +79,7 @@ def _options(driver: Driver, node: str, kind: str, variant: str, timeout: float)
         return {
             "directory": volume_directory(driver, node, variant) if variant else driver.files.state_path(node)
         }
-    if kind in ("replicas", "entries"):
+    if kind in ("replicas", "entries", "members"):
         return _replica_options(driver, node, timeout)
     shared = topology.common_volume
     if shared is None:

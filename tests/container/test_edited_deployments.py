@@ -462,7 +462,7 @@ time.sleep(3600)
 
 def make_it_ours(table: Table, directory: Path) -> None:
     """Other names, ports and paths in a configuration file, storage with real data, and an application."""
-    names = [f"db_{number}" for number in range(1, amount(3, 5) + 1)]
+    names = [f"db_{number}" for number in range(1, amount(4, 5) + 1)]  # scaled up from three
     addresses = [f"{name}:7411" for name in names]
     (directory / "node.toml").write_text(f"""
         listen = "0.0.0.0:7411"
@@ -520,6 +520,7 @@ def test_a_sound_deployment_keeps_all_promises_and_its_data(tmp_path: Path) -> N
         "^symmetric peering +OK .*\nfile locking +OK .*\nreplica consistency +OK", output, re.MULTILINE
     )
     assert "an application can connect" in output
+    assert "the lab added db-4" in output
     (log,) = tmp_path.glob("runs/*/logs/app*")
     assert "connected" in log.read_text()
     assert [*tmp_path.glob("team/*"), *tmp_path.glob("real/*/*")] == []

@@ -13,6 +13,7 @@ KINDS = {
     "cluster": "cluster.ClusterClient",
     "memory": "node.MemoryClient",
     "replicas": "replicas.ReplicasClient",
+    "members": "replicas.MembersClient",
     "shared": "volume.SharedClient",
     "locks": "volume.LocksClient",
     "node-locks": "cluster.NodeLocksClient",

@@ -1,4 +1,4 @@
-"""The `replicas` and `entries` clients: registers and sets on replicas, and access to a replica's files.
+"""The `replicas`, `entries` and `members` clients: registers and sets on replicas, and access to a replica's files.
 
 The program is a peer of every node. It reaches the same nodes as its own node, and none when its node is cut off. It
 signs with the identity of its node.
@@ -12,7 +12,7 @@ import json
 import os
 import shutil
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -34,7 +34,9 @@ from laila.promises.clients.base import (
 )
 from laila.promises.clients.node import own_address, status_page
 from laila.promises.nodes import ENTRY, STORE
+from laila.replication.admin import Admin
 from laila.replication.commands import MAX_INLINE_VALUE
+from laila.replication.opening import await_store, open_client
 from laila.replication.pool import ReplicatedPool
 from laila.stores.replicated.store import ReplicatedStore
 from laila.system.files.durable_files import sync_directory
@@ -48,8 +50,8 @@ _LARGE_EVERY = 16
 """One in this many values of a workload on entries is large, so that every fault meets some."""
 
 
-class ReplicasClient(ClientBase):
-    """A client of the replicated store. A key names an artifact, or as `entry:KEY` an entry of the replicated pool.
+class MembersClient(ClientBase):
+    """Adds members, like `laila replicas`. Unlike a client of the data, it may list nodes that are no members yet.
 
     Options:
         nodes: NAME=HOST:PORT, comma-separated. The address of the program's own node is empty.
@@ -59,11 +61,7 @@ class ReplicasClient(ClientBase):
         peer_names: As for `NodeClient`.
     """
 
-    ops: tuple[str, ...] = (
-        *("read", "write", "cas", "add", "remove", "list", "digest"),
-        *("create", "members", "add_member", "remove_member", "scrub", "replace_disk"),
-        *("write_large", "read_large"),
-    )
+    ops: tuple[str, ...] = ("add_member",)
 
     def open(self, options: Mapping[str, str]) -> None:
         pairs = (pair.split("=", 1) for pair in option(options, "nodes").split(","))
@@ -76,11 +74,38 @@ class ReplicasClient(ClientBase):
         _connect(policy, nodes, deadline)
         # By name, because with the process driver each node reaches the others at addresses of its own.
         replicas = list(map(self._replica_at, nodes))
-        timeout = float(options.get("timeout", "5"))
+        self._admin = self._open_store(replicas, policy, float(options.get("timeout", "5")), deadline)
+
+    def add_member(self, request: Request, timeout: float) -> dict[str, Any]:
+        """Make the replica of a `node` a member."""
+        self._admin.add_member(self._replica_at(string_field(request, "node")))
+        return {}
+
+    def _open_store(self, replicas: Sequence[str], policy: Policy, timeout: float, deadline: float) -> Admin:
+        client = open_client(replicas, secret=cluster_keyring(None), policy=policy, timeout=timeout)
+        self.resources.callback(client.transport.close)
+        _open(partial(await_store, client, create=False), deadline)
+        return Admin(client)
+
+    def _replica_at(self, node: str) -> str:
+        return f"laila://{self._peer_names.get(node, node)}/{self._store_name}"
+
+
+class ReplicasClient(MembersClient):
+    """A client of the replicated store. A key names an artifact, or as `entry:KEY` an entry of the replicated pool."""
+
+    ops: tuple[str, ...] = (
+        *("read", "write", "cas", "add", "remove", "list", "digest"),
+        *("create", "members", "add_member", "remove_member", "scrub", "replace_disk"),
+        *("write_large", "read_large"),
+    )
+
+    def _open_store(self, replicas: Sequence[str], policy: Policy, timeout: float, deadline: float) -> Admin:
         store = partial(ReplicatedStore, replicas, timeout=timeout, policy=policy)
         pool = partial(ReplicatedPool, replicas, timeout=timeout, policy=policy)
         self._store = self.resources.enter_context(_open(store, deadline))
         self._pool = self.resources.enter_context(_open(pool, deadline))
+        return self._store.admin
 
     def write(self, request: Request, timeout: float) -> dict[str, Any]:
         """Write a value. None deletes an entry."""
@@ -139,7 +164,7 @@ class ReplicasClient(ClientBase):
 
     def digest(self, request: Request, timeout: float) -> dict[str, Any]:
         """The hash of the table of the node's own replica unless that is empty, and SHA-256 of each artifact's file."""
-        table = self._store.admin.compare()["replicas"][_own_member(self._store_name, timeout)["where"]]
+        table = self._admin.compare()["replicas"][_own_member(self._store_name, timeout)["where"]]
         if table["error"]:
             raise DeadlineExceeded(f"the replica has no hash of its table: {table['error']}")
         digests = {"the table": table["hash"]} if int(table["hash"], 16) else {}
@@ -171,23 +196,16 @@ class ReplicasClient(ClientBase):
 
     def members(self, request: Request, timeout: float) -> dict[str, Any]:
         """Return the status of the store and its members."""
-        return self._store.admin.status()
-
-    def add_member(self, request: Request, timeout: float) -> dict[str, Any]:
-        """Make the replica of a `node` a member."""
-        self._store.admin.add_member(self._replica_at(string_field(request, "node")))
-        return {}
+        return self._admin.status()
 
     def remove_member(self, request: Request, timeout: float) -> dict[str, Any]:
         """Remove the node's own replica from the members."""
-        self._store.admin.remove_member(_own_member(self._store_name, timeout)["id"])
+        self._admin.remove_member(_own_member(self._store_name, timeout)["id"])
         return {}
 
     def scrub(self, request: Request, timeout: float) -> dict[str, Any]:
         """Have the node's own replica verify and repair all that it stores. Returns its report."""
-        (report,) = self._store.admin.scrub([_own_member(self._store_name, timeout)["where"]])[
-            "replicas"
-        ].values()
+        (report,) = self._admin.scrub([_own_member(self._store_name, timeout)["where"]])["replicas"].values()
         return dict(report)
 
     def replace_disk(self, request: Request, timeout: float) -> dict[str, Any]:
@@ -201,9 +219,6 @@ class ReplicasClient(ClientBase):
 
     def _text_of(self, value: Any) -> str:
         return json.dumps(value)
-
-    def _replica_at(self, node: str) -> str:
-        return f"laila://{self._peer_names.get(node, node)}/{self._store_name}"
 
     def _save(self, name: str, value: str) -> None:
         artifact = create_maif("lab-check")

@@ -19,7 +19,7 @@ from laila.promises.commands import run_directory
 from laila.promises.deployment.stand_ins import storage_at
 from laila.promises.inventory import PoolInventory, ReplicaInventory
 from laila.promises.nodes import MIN_REPLICAS, inventories, shared_pools, store_of, writable_shared_pools
-from laila.promises.session import LailaSession
+from laila.promises.session import PATIENT, LailaSession
 from laila.promises.steps import replicas
 from laila.system.grouping import grouped
 from laila.system.runtime.concurrency import wait_until
@@ -180,8 +180,11 @@ def _add_later_members(session: LailaSession) -> list[str]:
         done=lambda ready: len(ready) >= initial,
     )
     later = [node for node in session.names if node not in members] if len(members) >= initial else []
-    for node in later:
-        replicas.must(session, members[0], "add_member", node=node)
+    if later:
+        program = session.programs.at(members[0], "members", variant=PATIENT)
+        for node in later:
+            session.must(program, "add_member", timeout=replicas.op_timeout(session), node=node)
+        session.programs.dismiss(program)
     return later
 
 
