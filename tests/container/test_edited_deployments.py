@@ -520,7 +520,8 @@ def test_a_sound_deployment_keeps_all_promises_and_its_data(tmp_path: Path) -> N
         "^symmetric peering +OK .*\nfile locking +OK .*\nreplica consistency +OK", output, re.MULTILINE
     )
     assert "an application can connect" in output
-    assert "the lab added db-4" in output
+    (result,) = tmp_path.glob("runs/*/result.json")
+    assert "the lab added db-4" in result.read_text()
     (log,) = tmp_path.glob("runs/*/logs/app*")
     assert "connected" in log.read_text()
     assert [*tmp_path.glob("team/*"), *tmp_path.glob("real/*/*")] == []

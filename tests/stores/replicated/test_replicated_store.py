@@ -217,7 +217,8 @@ def test_programs_that_create_and_edit_one_store_at_once_lose_nothing(places: li
     program = """
 import sys, laila
 print("ready", flush=True), input()
-with laila.ReplicatedStore(sys.argv[2:], secret="0123456789abcdef" * 4) as store:
+# The last one may wait for all other edits, which takes long on a busy machine.
+with laila.ReplicatedStore(sys.argv[2:], secret="0123456789abcdef" * 4, timeout=600) as store:
     for number in range(3):
         with store.edit("notes", create=True) as notes:
             notes.add_text(f"{sys.argv[1]}{number}")
