@@ -170,7 +170,7 @@ def test_the_lab_checks_containers_and_names_the_faults_that_it_cannot_make(desk
     result = desktop.lab("check", "replicated", "--driver", "docker", *amount(trial, ()))
     assert (result["verdict"], result["left_behind"]) == ("ok", [])
     others = [step["key"] for step in result["steps"] if step["state"] != "ok"]
-    assert others == amount([], ["large", "coverage"])
+    assert others == amount([], ["coverage"])
 
 
 def test_the_import_says_what_to_do_on_windows() -> None:
