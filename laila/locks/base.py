@@ -29,7 +29,6 @@ from types import EllipsisType
 from typing import Any, ClassVar, Self
 
 from laila.errors import BadValue, LockError, LockLost, LockReentered, LockTimeout, LockUnavailable
-from laila.locks.blocks import Block, BlockExit, entered_block
 from laila.locks.callers import (
     Deadline,
     Holder,
@@ -44,6 +43,7 @@ from laila.system.call_log import LOCK, CallLog, run_logged
 from laila.system.closable import Closable
 from laila.system.name_rules import check_name
 from laila.system.runtime import forks
+from laila.system.runtime.blocks import Block, BlockExit, entered_block
 from laila.system.runtime.clock import SYSTEM, Clock
 from laila.system.runtime.deadlines import DefaultTimeout
 from laila.system.runtime.interrupts import clean_up, clean_up_briefly, is_interrupted, note_answer
