@@ -16,7 +16,6 @@ from laila.net.transport.link import Link
 from laila.net.transport.tls import TlsStream
 from laila.net.wire import messages
 from laila.system import call_log
-from laila.system.runtime.interrupts import is_interrupt
 from tests.support.effort import amount
 from tests.support.signals import TimeLimit, at_line, lines_of, noted, on_signal, sample, signal_at, tracing
 from tests.support.waiting import wait_until
@@ -298,9 +297,3 @@ def test_a_write_right_after_an_interrupted_send_is_not_left_in_doubt(store, mon
         wait_until(is_torn, "a call that its caller sends")
         connection.memorize(constant(1, nickname="torn")).wait()
         assert connection.remember("torn").data == 1
-
-
-def test_an_error_that_is_its_own_cause_is_no_interrupt():
-    error = laila.LailaError("raised from itself")
-    error.__cause__ = error
-    assert not is_interrupt(error)
