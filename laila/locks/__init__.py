@@ -22,6 +22,7 @@ from laila.connection.embedded.address import is_embedded
 from laila.errors import BadConfig
 from laila.locks.addresses import is_advisory, lock_directory
 from laila.locks.base import Hold, Holder, Lock, LockCapabilities, LockService
+from laila.locks.exiting import release_at_exit
 from laila.pools.schemes import server_kind
 from laila.system.lazy import lazy_names
 
@@ -71,11 +72,13 @@ def connect(url: str, **options: Any) -> LockService:
         module, name = _SCHEMES["laila"]
     open_service: Callable[..., LockService] = getattr(import_module(f".{module}", __name__), name)
     try:
-        return open_service(url.removeprefix("flock:"), **options)
+        service = open_service(url.removeprefix("flock:"), **options)
     except TypeError as error:
         raise BadConfig(
             f"the {scheme} lock service cannot be opened with {sorted(options)}: {error}"
         ) from error
+    release_at_exit(service)
+    return service
 
 
 _SCHEMES = {

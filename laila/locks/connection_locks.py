@@ -14,11 +14,10 @@ from contextlib import ExitStack
 from dataclasses import replace
 
 from laila.locks.base import Hold
-from laila.locks.callers import has_ended
+from laila.locks.exiting import release_ended
 from laila.locks.lock_server import ServerSettings
 from laila.locks.table_lock import TableService
 from laila.system.runtime.forks import unlocked_in_child
-from laila.system.runtime.interrupts import clean_up_briefly
 
 _TABLE_TTLS = (30.0, 10.0, 6.0)
 """A request that is stuck must end well within a lease. A service uses the table for the first `ttl` up to its own."""
@@ -74,15 +73,7 @@ class ConnectionLocks:
         return service
 
     def release_at_exit(self) -> None:
-        """Release the locks whose threads have ended, unless the store is silent. Others may still be at work."""
-
-        def release() -> None:
-            for (_, owner), hold in self._holds.copy().items():
-                if has_ended(owner):
-                    hold.release()
-
-        if self._holds:
-            clean_up_briefly(release)
+        release_ended(self._holds)
 
     def close(self) -> None:
         """Release the locks, and then close the tables."""

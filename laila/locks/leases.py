@@ -28,8 +28,10 @@ from typing import Any, ClassVar, Protocol
 from laila.errors import LailaError, LockUnavailable
 from laila.locks.base import Deadline, Hold, Lock, LockCapabilities
 from laila.locks.lock_server import ActiveRequests, ServerSettings
-from laila.system.runtime.clock import Clock
-from laila.system.runtime.interrupts import clean_up
+from laila.system.runtime import forks
+from laila.system.runtime.clock import SYSTEM, Clock
+from laila.system.runtime.exits import at_exit_once
+from laila.system.runtime.interrupts import clean_up, note_silence, patience
 from laila.system.runtime.reentry import is_in_request
 
 LEASED = LockCapabilities(leased=True, survives_holder_pause=False)
@@ -39,6 +41,7 @@ RENEWALS_PER_LEASE = 3
 """Renewals in one lease: two in a row may fail."""
 RELEASE_RETRY_DELAY = 0.2
 """Seconds until the first retry of a failed release."""
+_EXIT_POLL = 0.005
 
 
 class Lease:
@@ -159,6 +162,8 @@ class LeasedHold(Hold):
         self.service = service
         ttl = service.ttl  # read once: etcd may set another one meanwhile
         self.lease = Lease(service.clock.boot() - ttl, ttl, service.clock)  # not valid yet
+        self.deadline = Deadline(None)
+        """How long its caller waits for the lock."""
         self.queued = False
         """Whether the request may be in the server's queue."""
         self.in_doubt = False
@@ -258,6 +263,8 @@ class LeasedRequests:
 
     def acquire(self, request: LeasedHold, deadline: Deadline) -> LeasedHold | None:
         """Return `request` once it holds the lock, or None if the deadline expires. Raises LockUnavailable."""
+        request.deadline = deadline
+        at_exit_once(_await_removals)
         try:
             self._active.add(request)
             self._renewer.wake()
@@ -329,6 +336,21 @@ class LeasedRequests:
         with contextlib.suppress(LockUnavailable):  # the leases will expire instead
             self._flush_pending(min(timeout, 1.0))
 
+    def await_removals(self) -> None:
+        """Give the daemon threads a moment to remove the requests that their callers have given up."""
+        began = SYSTEM.now()
+        while self._has_cancelled_waiters() and SYSTEM.now() < began + self._service.poll_interval:
+            SYSTEM.sleep(_EXIT_POLL)
+        gives_up_at = SYSTEM.now() + patience()
+        while self._has_cancelled_waiters() or self._pending:
+            if SYSTEM.now() >= gives_up_at:
+                note_silence()
+                return
+            SYSTEM.sleep(_EXIT_POLL)
+
+    def _has_cancelled_waiters(self) -> bool:
+        return any(request.deadline.cancelled for request in self._active.snapshot())
+
     def _idle(self) -> bool:
         # Requests first: `release_later` adds the removal before it discards the request.
         return not self._active.snapshot() and not self._pending
@@ -352,3 +374,10 @@ class LeasedRequests:
             if self._clock.boot() < until:
                 remove(timeout)
             self._pending.pop(remove, None)
+
+
+def _await_removals() -> None:
+    """Run at the exit. A request that stays in a queue would get the lock, and keep it for a whole lease."""
+    for service in list(forks.connected):
+        if isinstance(leases := getattr(service, "leases", None), LeasedRequests) and not service.closed:
+            leases.await_removals()

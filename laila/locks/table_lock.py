@@ -95,15 +95,12 @@ class TableHold(LeasedHold):
 
     service: TableService
 
-    def __init__(
-        self, service: TableService, lock: Lock, deadline: Deadline, shared: bool, purpose: str
-    ) -> None:
+    def __init__(self, service: TableService, lock: Lock, shared: bool, purpose: str) -> None:
         super().__init__(service, lock, shared, purpose)
         node, host, pid, _, note = holder_record(service.node, 0.0, purpose)
         requester = Requester(node, printable_line(host), pid, note)
         self.call = LockCall("renew", service.key_of(lock), os.urandom(12), service.ttl, shared, requester)
         self.took_over = False
-        self._deadline = deadline
         self._is_granted = False
 
     @property
@@ -114,17 +111,17 @@ class TableHold(LeasedHold):
     @property
     def time_left(self) -> float:
         """The seconds until the caller's timeout. A single attempt has none, and may take the service's."""
-        return self._deadline.remaining(math.inf) if self._deadline.timeout else math.inf
+        return self.deadline.remaining(math.inf) if self.deadline.timeout else math.inf
 
     @property
     def has_given_up(self) -> bool:
-        return self._deadline.cancelled or self.service.closed
+        return self.deadline.cancelled or self.service.closed
 
     def try_acquire(self, queue: bool) -> int | None:
         renewal_interval = self.call.ttl / RENEWALS_PER_LEASE
         clock = self.service.clock
         sent = clock.boot()
-        request = self._ask_for_lock(queue, self._deadline.remaining(min(renewal_interval, MAX_WAIT)))
+        request = self._ask_for_lock(queue, self.deadline.remaining(min(renewal_interval, MAX_WAIT)))
         if request is not None and request.token is not None and clock.boot() - sent > renewal_interval:
             sent = clock.boot()  # the answer was slow, so the lease has too little left
             request = self._ask_for_lock(queue, 0.0)
@@ -240,7 +237,7 @@ class TableService(LockService):
                     hold.lease.renewed(sent)
 
     def _acquire(self, lock: Lock, deadline: Deadline, shared: bool, purpose: str) -> LeasedHold | None:
-        return self.leases.acquire(TableHold(self, lock, deadline, shared, purpose), deadline)
+        return self.leases.acquire(TableHold(self, lock, shared, purpose), deadline)
 
     def _inspect(self, lock: Lock) -> tuple[Holder | None, str]:
         ask = partial(self.ask_for_caller, [LockCall("inspect", self.key_of(lock))])

@@ -235,6 +235,69 @@ has_it.wait()
         assert connection.lock("of the daemon").holder().pid == program.pid
 
 
+OPENERS = ["laila.connect", "laila.locks.connect"]
+
+
+def program_with_lock(store, opener, name, rest):
+    """The text of a program with the lock `report`. Its lease would outlast the test."""
+    address = f"{store.address}{'&' if '?' in store.address else '?'}ttl=600"
+    return f"""
+import asyncio, atexit, signal, sys, laila, laila.locks
+from laila.system.runtime import interrupts
+interrupts.PATIENCE = 60.0  # a busy machine may need more than a second for an answer
+report = {opener}({address!r}).lock({name!r}, timeout=None)
+{rest}
+"""
+
+
+@pytest.mark.parametrize("opener", OPENERS)
+def test_the_exit_releases_a_lock_after_the_programs_own_exit_handler(store, opener, tmp_path):
+    rest = "atexit.register(lambda: print(hold.lost))\nhold = report.acquire()"
+    with start_program(store, program_with_lock(store, opener, tmp_path.name, rest), tmp_path) as program:
+        assert (program.communicate(timeout=120), program.returncode) == (("False\n", ""), 0)
+    with store.connect() as connection:
+        assert connection.lock(tmp_path.name).holder() is None
+
+
+WAITERS = {
+    "sys.exit": "signal.signal(signal.SIGTERM, lambda *_: sys.exit())\nreport.acquire()",
+    "cancelled": """
+async def main():
+    waiting = asyncio.create_task(report.acquire_async())
+    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, waiting.cancel)
+    await asyncio.wait([waiting])
+asyncio.run(main())
+""",
+}
+SAYS_WHEN_QUEUED = """
+import time
+from laila.locks.table_lock import TableHold
+remove = TableHold.remove
+TableHold.remove = lambda *arguments: (time.sleep(0.3), remove(*arguments))  # slower than the exit
+ask = TableHold._ask_for_lock
+def ask_and_say(hold, queue, wait):
+    if not hold.queued:
+        ask(hold, queue, 0.0)
+        print(hold.queued, flush=True)
+    return ask(hold, queue, wait)
+TableHold._ask_for_lock = ask_and_say
+"""
+
+
+@pytest.mark.parametrize("opener", OPENERS)
+@pytest.mark.parametrize("waiter", WAITERS)
+def test_a_waiter_that_gives_up_and_exits_does_not_get_the_lock(store, opener, waiter, tmp_path):
+    text = program_with_lock(store, opener, tmp_path.name, SAYS_WHEN_QUEUED + WAITERS[waiter])
+    with store.connect() as connection:
+        lock = connection.lock(tmp_path.name)
+        with lock, start_program(store, text, tmp_path) as program:
+            assert program.stdout.readline() == "True\n"
+            program.terminate()
+            assert (program.communicate(timeout=120), program.returncode) == (("", ""), 0)
+        hold = lock.try_acquire()
+        assert hold is not None, f"it has passed to {lock.holder()}"
+
+
 @pytest.mark.parametrize("store", ["replicas"], indirect=True)
 def test_a_write_wakes_only_the_watcher_of_its_prefix(store, monkeypatch):
     reads = []
