@@ -40,6 +40,7 @@ from laila.coordination.table import ANY_VERSION, StoredRow, Table
 from laila.errors import ArtifactError
 from laila.stores import rows
 from laila.system.name_rules import check_name
+from laila.system.runtime.blocks import holding
 from laila.system.runtime.clock import SYSTEM, Clock
 from laila.system.runtime.deadlines import Deadline
 from laila.system.runtime.interrupts import clean_up
@@ -107,7 +108,7 @@ class PoolStorage(AgentStorage):
             for key, row in zip(batch, self._table.get(batch), strict=True):
                 yield row and Record(bytes(row.value), f"{self.location}#{key}")
 
-    @contextlib.contextmanager
+    @holding
     def changing(self, agent_id: str) -> Iterator[RegistrationChange]:
         (row,) = self._table.get([f"{AGENTS}/{agent_id}"])
         yield _RowChange(self._table, agent_id, row and row.version)

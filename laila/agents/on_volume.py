@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import math
 import os
 from collections.abc import Callable, Iterator, Sequence
@@ -19,6 +18,7 @@ from laila.errors import ArtifactError
 from laila.stores.shared.store_directory import SUFFIX, names_in
 from laila.system.files.durable_files import reported, sync_directory
 from laila.system.files.revalidation import SMB
+from laila.system.runtime.blocks import holding
 from laila.system.runtime.clock import Clock
 from laila.system.runtime.deadlines import Deadline
 
@@ -63,7 +63,7 @@ class VolumeStorage(AgentStorage):
             else:
                 yield None if data is None else Record(data, path)
 
-    @contextlib.contextmanager
+    @holding
     def changing(self, agent_id: str) -> Iterator[RegistrationChange]:
         with self.files.lock(f"the registration of {agent_id}", self.files.registration(agent_id)) as hold:
             yield _FileChange(self.files, agent_id, hold)

@@ -46,7 +46,13 @@ from laila.system.runtime import forks
 from laila.system.runtime.blocks import Block, BlockExit, entered_block
 from laila.system.runtime.clock import SYSTEM, Clock
 from laila.system.runtime.deadlines import DefaultTimeout
-from laila.system.runtime.interrupts import clean_up, clean_up_briefly, is_interrupted, note_answer
+from laila.system.runtime.interrupts import (
+    clean_up,
+    clean_up_briefly,
+    is_interrupted,
+    note_answer,
+    raise_if_interrupt,
+)
 
 __all__ = ["Deadline", "Hold", "Holder", "Lock", "LockCapabilities", "LockService", "node_name"]
 
@@ -330,14 +336,14 @@ class _BlockManager(ABC):
             self._wrapped[hold] = True
         return hold
 
-    def _exit(self, block: Block | None) -> None:
+    def _exit(self, block: Block | None, *_: object) -> None:
         if block is None:
             self._wrapped_hold().release()
         else:
             block.hold.release()
             block.finish()
 
-    def _exit_async(self, block: Block | None) -> Coroutine[Any, Any, None]:
+    def _exit_async(self, block: Block | None, *_: object) -> Coroutine[Any, Any, None]:
         if block is None:
             return self._wrapped_hold().release_async()
 
@@ -500,7 +506,8 @@ class Lock(_BlockManager):
         try:
             async with asyncio.timeout(deadline.timeout or None):
                 await places.acquire()
-        except TimeoutError:
+        except TimeoutError as error:
+            raise_if_interrupt(error)
             raise LockTimeout(
                 f"lock {self.name!r} was not free within {timeout:g} s, and other tasks of this program are still "
                 "waiting for it; try again later, or use a longer timeout"

@@ -20,6 +20,7 @@ from laila.errors import BadConfig
 from laila.locks.lock_server import first_cause
 from laila.servers.server_address import ServerAddress
 from laila.system.host_port import format_address, split_address
+from laila.system.runtime.blocks import holding
 from laila.system.runtime.clock import SYSTEM
 
 if TYPE_CHECKING:
@@ -168,7 +169,7 @@ class EtcdGateway:
         except self._failures:
             return  # timeout, or the member went away: the caller's next request shows which
 
-    @contextlib.contextmanager
+    @holding
     def turn(self, mutex: threading.Lock, timeout: float) -> Iterator[None]:
         """Hold a mutex around a request. Without a timeout, threads would wait for a silent server one by one."""
         if not mutex.acquire(timeout=timeout):

@@ -50,7 +50,7 @@ from laila.system.files.revalidation import MISSING, SMB, listed_inode, revalida
 from laila.system.runtime.backoff import doubling
 from laila.system.runtime.clock import SYSTEM, Clock
 from laila.system.runtime.green_threads import threads_are_green
-from laila.system.runtime.interrupts import raise_if_interrupt
+from laila.system.runtime.interrupts import ignoring, raise_if_interrupt
 from laila.system.runtime.mutex import interrupt_ends_waits
 
 _LOCKS = Path("/proc/locks")
@@ -229,7 +229,7 @@ class LockFileState:
         try:
             self._waiter_thread.submit(request, shared)
             while True:
-                with contextlib.suppress(TimeoutError):
+                with ignoring(TimeoutError):
                     answer = request.result(deadline.remaining(RETRY_INTERVAL))
                     return answer
                 if self.closed or deadline.expired:

@@ -114,6 +114,7 @@ from laila.pools.listing import (
 )
 from laila.pools.variable_index import check_id
 from laila.system.memory.buffers import same
+from laila.system.runtime.blocks import holding
 from laila.system.runtime.forks import in_child
 
 if TYPE_CHECKING:
@@ -731,7 +732,7 @@ def _mutex(pool: Pool) -> threading.Lock:
     return _mutexes.setdefault(pool, threading.Lock())
 
 
-@contextlib.contextmanager
+@holding
 def _locked(pool: Pool) -> Iterator[Callable[[], None]]:
     """Keep `store` from relying on entries during the block. Call the yielded function before each removal."""
     token: Encoded | None = None

@@ -48,6 +48,7 @@ from laila.replication.storage import former_members
 from laila.replication.storage.directory import Directory
 from laila.system.files import mounts
 from laila.system.files.durable_files import reported
+from laila.system.runtime.blocks import holding
 from laila.system.runtime.interrupts import ignoring, is_interrupt, raise_if_interrupt
 from laila.system.runtime.jitter import jitter
 
@@ -185,7 +186,7 @@ class LocalTransport:
         )
         return problems | dict.fromkeys(blank, "it has no data")
 
-    @contextlib.contextmanager
+    @holding
     def exclusive(self) -> Iterator[None]:
         with self._mutex:
             if self._closed:

@@ -23,6 +23,7 @@ from laila.system.closable import Closable
 from laila.system.name_rules import check_name, check_name_prefix
 from laila.system.runtime import deadlines
 from laila.system.runtime.activity import Abandoned, Activity
+from laila.system.runtime.blocks import holding
 from laila.system.runtime.clock import SYSTEM
 from laila.system.runtime.interrupts import pass_on_interrupt
 
@@ -162,7 +163,7 @@ class Store(Closable):
         expires = retention.later_expiry(current.version, earlier.version)
         return self._save(name, earlier.copy(), exclusive=False, expires=expires)
 
-    @contextlib.contextmanager
+    @holding
     def edit(self, name: str, *, create: bool = False) -> Iterator[Artifact]:
         """Lock an artifact against other edits, yield its latest version, and save your additions when the block ends.
 

@@ -62,6 +62,7 @@ from laila.stores.rows import VersionSummary, key_of
 from laila.stores.table_guard import TableGuard
 from laila.system.call_log import logged
 from laila.system.name_rules import refuse_case_clash
+from laila.system.runtime.blocks import holding
 
 _unanswered = WeakKeyDictionary[Artifact, str]()
 """The artifacts whose last save may or may not have taken effect, with the root of that version."""
@@ -194,7 +195,7 @@ class TableStore:
     def holder(self, name: str) -> Holder | None:
         return self._edit_locks.lock(name).holder()
 
-    @contextlib.contextmanager
+    @holding
     def lock(self, name: str, purpose: str) -> Iterator[TableHold]:
         with self._edit_locks.hold(name, self._timeout, purpose) as hold:
             try:
@@ -213,7 +214,7 @@ class TableStore:
             with contextlib.suppress(OutcomeUnknown):
                 self.table.put(key_of(name), row.version, row.value, row.summary)
 
-    @contextlib.contextmanager
+    @holding
     def edit(self, name: str, *, create: bool) -> Iterator[Artifact]:
         with self.lock(name, "editing") as hold:
             try:

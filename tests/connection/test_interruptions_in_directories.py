@@ -3,6 +3,7 @@
 import fcntl
 import gc
 import os
+import signal
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
@@ -11,8 +12,10 @@ import pytest
 
 import laila
 from laila.locks import connect
+from laila.locks.waiters import WaiterThread
 from laila.maif import create_maif
-from tests.support.signals import at_line, lines_of, noted, on_signal, sample
+from laila.system.files import staging
+from tests.support.signals import around_blocks, at_line, at_place, lines_of, noted, on_signal, sample
 
 __all__ = ["on_signal"]
 pytestmark = [pytest.mark.real, pytest.mark.linux]
@@ -107,3 +110,48 @@ def test_an_exception_at_any_line_reaches_the_program_and_leaves_the_locks_free(
             with noted(line):
                 work()
     assert interruptions > len(lines) / 2
+
+
+@pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")  # as above
+@pytest.mark.parametrize("calls", [edit, save, embedded])
+def test_an_exception_as_a_block_begins_or_ends_leaves_the_locks_free(
+    directory, on_signal, calls, monkeypatch
+):
+    def interrupt(*_):
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr("laila.system.runtime.interrupts.RECENT", 0.0)
+    on_signal(interrupt)
+    interruptions = 0
+    with calls(directory) as (work, check):
+        work()
+        places = set()
+        around_blocks(work, places.add)
+        for place in sorted(places):
+            with noted(place):
+                try:
+                    at_place(place, work)
+                except KeyboardInterrupt:
+                    interruptions += 1
+                    check()
+                    work()  # as the clean-up of a program would
+                work()
+                assert staging._guards == []  # one that stayed would catch later saves to its path
+    assert interruptions > len(places) / 2
+
+
+def test_the_timeout_error_of_a_signal_handler_ends_the_wait_for_a_lock(tmp_path, on_signal, monkeypatch):
+    def interrupt(*_):
+        raise TimeoutError("the job's time is up")
+
+    def result(*_):
+        signal.raise_signal(signal.SIGUSR1)
+
+    def submit(_thread, request, _shared):
+        request.result = result
+
+    monkeypatch.setattr(WaiterThread, "submit", submit)
+    on_signal(interrupt)
+    with connect(str(tmp_path)) as holder, connect(str(tmp_path)) as waiter, holder.lock("report"):
+        with pytest.raises(TimeoutError, match="the job's time is up"):
+            waiter.lock("report").acquire(1)

@@ -1,15 +1,18 @@
 """Sends a signal at a chosen line of laila's, as Ctrl-C or the time limit of a job may come at any."""
 
+import contextlib
+import itertools
 import linecache
 import random
 import signal
 import sys
-from contextlib import contextmanager
+import traceback
 from pathlib import Path
 
 import pytest
 
 import laila
+from laila.system.runtime import blocks
 from tests.support.effort import amount
 
 PACKAGE = str(Path(laila.__file__).parent)
@@ -32,7 +35,7 @@ def opens_finally(file, line):
     return next((text for text in before if not text.startswith(("try:", "#"))), "") == "finally:"
 
 
-@contextmanager
+@contextlib.contextmanager
 def tracing(on_line):
     """Pass each of laila's lines to a function before it runs.
 
@@ -88,13 +91,46 @@ def at_line(line, call, sent):
         call()
 
 
-@contextmanager
+@contextlib.contextmanager
 def noted(line):
     try:
         yield
     except BaseException as error:
         error.add_note(f"after a signal at {line}")
         raise
+
+
+def around_blocks(call, on_place):
+    """Pass a function each place at which a `with` statement of this call enters or leaves a generator.
+
+    Python handles signals there at the start of a function, and after the return of a built-in one.
+    """
+
+    def profile(frame, event, _):
+        if event in ("call", "c_return") and frame.f_code.co_filename in (
+            contextlib.__file__,
+            blocks.__file__,
+        ):
+            callers = itertools.islice(traceback.walk_stack(frame), 4)
+            on_place((event, *(f"{caller.f_code.co_filename}:{line}" for caller, line in callers)))
+
+    sys.setprofile(profile)
+    try:
+        call()
+    finally:
+        sys.setprofile(None)
+
+
+def at_place(place, call):
+    """Send a signal when the call first reaches one of the places of `around_blocks`."""
+    unsent = {place}
+
+    def on_place(reached):
+        if reached in unsent:
+            unsent.clear()
+            signal.raise_signal(signal.SIGUSR1)
+
+    around_blocks(call, on_place)
 
 
 def sample(lines):

@@ -26,6 +26,7 @@ from laila.system.files import durable_files
 from laila.system.files.durable_files import make_directory, replace_durably, reported, try_flock
 from laila.system.files.format_file import EMBEDDED, FormatFile
 from laila.system.files.mounts import require_mounted
+from laila.system.runtime.blocks import holding
 from laila.system.runtime.clock import SYSTEM
 from laila.trust.keyring import Keyring
 from laila.trust.secret import new_secret, read_secret
@@ -139,7 +140,7 @@ class StoreDirectory:
             f"{self.root} {content}; nothing was changed. An embedded store needs a new or empty directory"
         )
 
-    @contextlib.contextmanager
+    @holding
     def _locked(self, timeout: float) -> Iterator[None]:
         """Keep out the programs that start at the same time."""
         deadline = SYSTEM.now() + timeout

@@ -19,6 +19,7 @@ from laila.replication.opening import ForkSafeClient, await_store
 from laila.replication.pool import ReplicatedBackend, ReplicatedPool
 from laila.replication.replica_table import ReplicaTable
 from laila.servers.store_argument import StoreArgument
+from laila.system.runtime.blocks import holding
 from laila.system.runtime.clock import Clock
 
 _ADVANCE_POLL = 0.05
@@ -108,7 +109,7 @@ class _Client(Client):
         self._directory = directory
         self._open_copy = partial(EmbeddedTransport, secret=secret, clock=clock, timeout=timeout)
 
-    @contextlib.contextmanager
+    @holding
     def snapshot(self) -> Iterator[SnapshotReader]:
         with self._directory.scratch() as replica:
             self.transport.copy_to(replica)

@@ -29,6 +29,7 @@ from laila.replication.member.host import Reply
 from laila.replication.protocol import Changes, Request
 from laila.replication.storage.directory import Directory
 from laila.system.files.durable_files import closing, reported, try_flock
+from laila.system.runtime.blocks import holding
 from laila.system.runtime.clock import SYSTEM, Clock
 from laila.system.runtime.forks import unlocked_in_child
 from laila.system.runtime.interrupts import ignoring
@@ -54,7 +55,7 @@ class _Member(LocalTransport):
     def wall(self) -> float:
         return self.clock.wall()
 
-    @contextlib.contextmanager
+    @holding
     def turn(self, timeout: float) -> Iterator[None]:
         """Wait up to `timeout` seconds for the other threads, and as long for the other processes."""
         if self._depth and self._thread == threading.get_ident():

@@ -89,6 +89,7 @@ from laila.system.files.staging import DIRECT, Changes, Staging
 from laila.system.files.volume_verdict import VolumeGuard
 from laila.system.memory.buffers import foreseen, same
 from laila.system.runtime.backoff import doubling
+from laila.system.runtime.blocks import holding
 from laila.system.runtime.clock import SYSTEM, Clock
 from laila.system.runtime.forks import unlocked_in_child
 from laila.system.runtime.subscriptions import FEED_TURN, Feed, Notifications
@@ -545,7 +546,7 @@ class FilesystemBackend(Backend, Searchable, Shared, GroupCommitting):
                 with contextlib.suppress(OSError):
                     Path(path).unlink()
 
-    @contextlib.contextmanager
+    @holding
     def _changing(self, *, exclusive: bool) -> Iterator[Changes]:
         """Lock `.swap`, and yield the means to rename and remove files under that lock."""
         self._volume.require()
@@ -564,7 +565,7 @@ class FilesystemBackend(Backend, Searchable, Shared, GroupCommitting):
                 finally:
                     self._thread.has_lock = False
 
-    @contextlib.contextmanager
+    @holding
     def _swap_lock(self, *, exclusive: bool) -> Iterator[None]:
         """Lock `.swap` during a rename or removal: exclusively with `exclusive`, else shared."""
         try:
@@ -584,7 +585,7 @@ class FilesystemBackend(Backend, Searchable, Shared, GroupCommitting):
                 with contextlib.suppress(OSError):
                     fcntl.flock(descriptor, fcntl.LOCK_UN)
 
-    @contextlib.contextmanager
+    @holding
     def _swap_lock_on_smb(self) -> Iterator[None]:
         path = self.path / _SWAP
         lock = RecordLock(path, lambda: open_shared(path, os.O_RDWR | os.O_NOFOLLOW | OPEN_FLAGS))

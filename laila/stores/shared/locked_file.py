@@ -22,6 +22,7 @@ from laila.stores.shared.store_directory import Fingerprint
 from laila.stores.shared.store_locks import WriterHold
 from laila.system.files.durable_files import reported_unless_missing, share
 from laila.system.files.staging import intercepting
+from laila.system.runtime.blocks import holding
 from laila.system.runtime.interrupts import ignoring
 
 
@@ -126,7 +127,7 @@ class LockedFile:
                 self._hold.staging.remove(self._path)
 
 
-@contextlib.contextmanager
+@holding
 def publishing_writes(
     path: Path, publish_saved: Callable[[Path], None], publish_leftover: Callable[[], None]
 ) -> Iterator[None]:

@@ -37,6 +37,7 @@ from laila.stores.shared.store_directory import SUFFIX
 from laila.stores.table_guard import TableGuard
 from laila.stores.table_store import TableStore
 from laila.system.files.durable_files import reported
+from laila.system.runtime.blocks import holding
 
 
 class OnPool:
@@ -138,7 +139,7 @@ class OnPool:
         with _local_file(name, self._current(name)) as path, refusing_saves(name, path, "reading"):
             yield path
 
-    @contextlib.contextmanager
+    @holding
     def writing(self, name: str) -> Iterator[Path]:
         current: Artifact | None
 

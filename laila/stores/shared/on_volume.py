@@ -23,6 +23,7 @@ from laila.stores.shared.version_reader import VersionReader
 from laila.system.files.durable_files import reported
 from laila.system.files.revalidation import SMB, await_current
 from laila.system.files.volume_verdict import VolumeGuard
+from laila.system.runtime.blocks import holding
 from laila.system.runtime.clock import SYSTEM
 
 if TYPE_CHECKING:
@@ -111,7 +112,7 @@ class OnVolume:
     def holder(self, name: str) -> Holder | None:
         return self._locks.lock(name).holder()
 
-    @contextlib.contextmanager
+    @holding
     def reading(self, name: str) -> Iterator[Path]:
         path = self._directory.artifact(name)
         if self._directory.mount.fstype in SMB:
@@ -125,7 +126,7 @@ class OnVolume:
                 await_current(path, self._directory.mount.fstype)
             yield path
 
-    @contextlib.contextmanager
+    @holding
     def writing(self, name: str) -> Iterator[Path]:
         path = self._directory.artifact(name)
         self._publisher.prepare()
@@ -141,7 +142,7 @@ class OnVolume:
                 raise AlreadyPublished(f"the artifact {name!r} already exists in {self.location}")
             self._publisher.publish(name, artifact, base, hold, expires)
 
-    @contextlib.contextmanager
+    @holding
     def edit(self, name: str, *, create: bool) -> Iterator[Artifact]:
         self._publisher.prepare()
         with self._publisher.exclusive(name, "editing") as (hold, base):

@@ -57,6 +57,7 @@ from laila.system.files.durable_files import (
     sync_directory,
 )
 from laila.system.files.reserve import is_full
+from laila.system.runtime.blocks import holding
 from laila.system.runtime.clock import SYSTEM
 from laila.system.runtime.interrupts import ignoring
 
@@ -124,7 +125,7 @@ class Publisher:
                         for path in paths:
                             path.unlink(missing_ok=True)
 
-    @contextlib.contextmanager
+    @holding
     def exclusive(
         self, name: str, purpose: str, *, accept_invalid: bool = False
     ) -> Iterator[tuple[WriterHold, BaseVersion]]:
@@ -139,7 +140,7 @@ class Publisher:
                 base = replace(self._base_without_file(name, None), next_fence=base.next_fence)
             yield hold, base
 
-    @contextlib.contextmanager
+    @holding
     def _locked(
         self, name: str, purpose: str, *, accept_invalid: bool = False
     ) -> Iterator[tuple[WriterHold, BaseVersion]]:

@@ -38,6 +38,7 @@ from laila.system.files.durable_files import cache_home
 from laila.system.files.paths import local_path
 from laila.system.runtime.activity import stop_if_abandoned
 from laila.system.runtime.backoff import doubling
+from laila.system.runtime.blocks import holding
 from laila.system.runtime.forks import unlocked_in_child
 from laila.system.runtime.interrupts import pass_on_interrupt
 from laila.trust.keyring import Secret
@@ -172,7 +173,7 @@ class SharedArtifactStore(Store):
 
     # -- the interface of the public MAIF library --------------------------------------------------------
 
-    @contextlib.contextmanager
+    @holding
     def locked_artifact(self, name: str, mode: str = "r") -> Iterator[str]:
         """Lock an artifact, and yield the path of its file.
 

@@ -61,7 +61,10 @@ class WriterHold(Closable):
         self._hold.check()
 
     def close(self) -> None:
-        self._undo.close()
+        try:
+            self._undo.close()
+        finally:  # an interrupt within ExitStack skips its other callbacks
+            self._hold.release()
 
 
 class StoreLocks:

@@ -52,6 +52,7 @@ from laila.system.files.durable_files import (
     refuse_links,
 )
 from laila.system.files.revalidation import MISSING, SMB, refresh_listing, revalidate
+from laila.system.runtime.blocks import holding
 from laila.system.runtime.forks import in_child
 from laila.system.runtime.interrupts import ignoring
 
@@ -498,16 +499,18 @@ _guards: list[_Guard] = []
 in_child(_guards.clear)
 
 
-@contextlib.contextmanager
+@holding
 def intercepting(path: Path, publish: Callable[[Path], None]) -> Iterator[None]:
     """Make `rename` to `path` pass its source to `publish` instead. A thread's innermost block counts."""
     guard = _Guard(path, threading.get_ident(), publish)
-    _guards.append(guard)
     try:
+        _guards.append(guard)
         yield
     finally:
-        with contextlib.suppress(ValueError):  # in a forked child
+        try:  # noqa: SIM105  an interrupt could come within `suppress`
             _guards.remove(guard)
+        except ValueError:  # in a forked child
+            pass
 
 
 def rename(source: Path, target: Path) -> None:

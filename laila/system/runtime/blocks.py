@@ -11,15 +11,19 @@ looks `__exit__` up before it calls `__enter__`, and keeps the result for exactl
 
 A block that ends normally drops that reference first, because Python loses a signal's exception in such a callback.
 A wrapper such as `ExitStack` has no block: after `pop_all`, its program may drop it and release the hold itself.
+
+The generator of a `contextlib.contextmanager` has the same gap. The traceback keeps it suspended, with all that it
+holds, and it ends later and out of order. `holding` ties such a generator to its block in the same way.
 """
 
 from __future__ import annotations
 
+import contextlib
 import sys
 import threading
 import weakref
-from collections.abc import Callable
-from functools import partial
+from collections.abc import Callable, Iterator
+from functools import partial, wraps
 from opcode import opmap
 from typing import Any
 
@@ -35,7 +39,7 @@ class Block:
 
     def __init__(self) -> None:
         self.hold: Any = None
-        """Its `Hold`, until it ends."""
+        """Its `Hold` or `_GeneratorHold`, until it ends."""
 
     def lasts_as_long_as(self, end: object) -> None:
         """Abandon the hold if `end` is dropped before `finish`. That is `__exit__`, or the coroutine of `__aexit__`."""
@@ -58,9 +62,12 @@ _latest = _Latest()
 
 
 class BlockExit[T]:
-    """Makes a method `(self, block)` the `__exit__` or `__aexit__` of its class. `block` is None without a `with`."""
+    """Makes a method `(self, block, *error)` the `__exit__` or `__aexit__` of its class.
 
-    def __init__(self, method: Callable[[Any, Block | None], T]) -> None:
+    `block` is None without a `with` statement.
+    """
+
+    def __init__(self, method: Callable[..., T]) -> None:
         self._method = method
 
     def __get__(self, manager: object, _: type | None = None) -> Callable[..., T]:
@@ -75,11 +82,11 @@ class BlockExit[T]:
         _latest.block = block
         return end
 
-    def _end(self, manager: object, block: Block, *_: object) -> T:
-        return self._method(manager, block if block.hold is not None else None)
+    def _end(self, manager: object, block: Block, *error: object) -> T:
+        return self._method(manager, block if block.hold is not None else None, *error)
 
-    def _end_in_wrapper(self, manager: object, *_: object) -> T:
-        return self._method(manager, None)
+    def _end_in_wrapper(self, manager: object, *error: object) -> T:
+        return self._method(manager, None, *error)
 
 
 def entered_block(manager: object) -> Block | None:
@@ -88,3 +95,40 @@ def entered_block(manager: object) -> Block | None:
     if block is None or (end := block.exit()) is None or end.args[0] is not manager:
         return None
     return block
+
+
+class _GeneratorHold[T]:
+    """The context manager of a generator, which is closed as soon as its block is left."""
+
+    __slots__ = ("_manager",)
+
+    def __init__(self, manager: contextlib.AbstractContextManager[T]) -> None:
+        self._manager = manager
+
+    def __enter__(self) -> T:
+        if (block := entered_block(self)) is not None:
+            block.hold = self
+            block.lasts_as_long_as(block.exit())
+        return self._manager.__enter__()
+
+    def _exit(self, block: Block | None, *error: Any) -> bool | None:
+        is_handled = self._manager.__exit__(*error)
+        if block is not None:
+            block.finish()
+        return is_handled
+
+    __exit__ = BlockExit(_exit)
+
+    def _abandon_if_held(self) -> None:
+        self._manager.__exit__(GeneratorExit, GeneratorExit(), None)
+
+
+def holding[**P, T](function: Callable[P, Iterator[T]]) -> Callable[P, contextlib.AbstractContextManager[T]]:
+    """Like `contextlib.contextmanager`, for a generator that holds something, such as a lock, while its block runs."""
+    manager = contextlib.contextmanager(function)
+
+    @wraps(function)
+    def hold(*arguments: P.args, **options: P.kwargs) -> contextlib.AbstractContextManager[T]:
+        return _GeneratorHold(manager(*arguments, **options))
+
+    return hold
