@@ -13,6 +13,9 @@ is answered when its group is on disk. A put that the group could not store is r
 A thread that makes one call after the other runs them itself, because two thread switches cost as much as a round trip:
 its call is *deferred* until it waits. If it does anything else, a worker takes the call within `_MAX_DEFERRAL`. A
 deferred call is the executor's only one, so it enters the order of keys only if a second call arrives.
+
+Ctrl-C may come after a call has entered that order and before a worker has it, and later calls on its keys would wait
+forever. So those steps can be repeated, and are after an interrupt.
 """
 
 from __future__ import annotations
@@ -21,10 +24,11 @@ import os
 import sys
 import threading
 import weakref
+from _thread import LockType, allocate_lock
 from collections import deque
 from collections.abc import Callable, Hashable, Sequence
 from contextlib import ExitStack
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -101,6 +105,11 @@ class _Lane:
 class _Task(Ordered):
     call: Callable[[], object]
     lane: _Lane
+    barrier_of: Pool | None
+    """The pool, if the call is on all of its keys."""
+    is_counted: bool = False
+    begun: LockType = field(default_factory=allocate_lock)
+    """Acquired by the first worker that gets the call, and never released."""
 
 
 @dataclass(slots=True, eq=False)
@@ -165,18 +174,24 @@ class KeyedExecutor:
                 raise _stopping()
             if self._closed:
                 raise Closed("this node is closing; it accepts no more calls")
-            task = self._enter(call, keys, pool)
+            task = self._new_task(call, keys, pool)
             if interrupts.follows_ctrl_c() and not is_poll:
                 task.lane.must_finish.set()
-            if task.behind or (put is not None and self._join_group(task, put)):
-                return
-            try:
-                task.lane.workers.submit(partial(self._run, task))
-            except RuntimeError as error:
-                self._forget(task)
-                if _NO_THREAD not in str(error):
-                    raise Closed(f"this program is exiting; it accepts no more calls ({error})") from error
-                raise Busy(f"this node {error}; try again in a moment") from error
+            interrupts.complete(self._admit, task, put)
+
+    def _admit(self, task: _Task, put: Put | None) -> None:
+        """Queue a call behind others, in a group or for a worker. Idempotent while the lock is held."""
+        self._enter(task)
+        if task.behind or (put is not None and self._join_group(task, put)):
+            return
+        try:
+            task.lane.workers.submit(partial(self._run_once, task))
+        except RuntimeError as error:
+            interrupts.raise_if_interrupt(error)
+            self._forget(task)
+            if _NO_THREAD not in str(error):
+                raise Closed(f"this program is exiting; it accepts no more calls ({error})") from error
+            raise Busy(f"this node {error}; try again in a moment") from error
 
     def backlog(self, pool: Pool) -> int:
         """Return the number of keys in the unfinished calls on a pool."""
@@ -197,24 +212,28 @@ class KeyedExecutor:
             self._lanes[whole] = lane
         return lane
 
-    def _enter(self, call: Callable[[], object], keys: Sequence[Hashable], pool: Pool | None) -> _Task:
-        """Count a call, and give it its place in the order. Call it with the lock."""
-        lane = self._lane(pool)
+    def _new_task(self, call: Callable[[], object], keys: Sequence[Hashable], pool: Pool | None) -> _Task:
+        """Return a task that has not entered yet. Call it with the lock."""
         first = keys[0] if keys and type(keys[0]) is tuple else ()
-        is_barrier = bool(first) and first[-1] is ALL_KEYS
-        if is_barrier:
-            keys = [first, *(key for key in self._order.last if type(key) is tuple and key[:2] == first[:2])]
-        task = _Task(keys, call, lane)
-        lane.calls += 1
-        lane.keys += len(keys)
-        self._running += 1
+        if not first or first[-1] is not ALL_KEYS:
+            return _Task(keys, call, self._lane(pool), None)
+        keys = [first, *(key for key in self._order.last if type(key) is tuple and key[:2] == first[:2])]
+        return _Task(keys, call, self._lane(pool), pool)
+
+    def _enter(self, task: _Task) -> None:
+        """Count a call, and give it its place in the order. Idempotent while the lock is held."""
+        lane = task.lane
+        if not task.is_counted:
+            lane.keys += len(task.keys)  # the only call here, so no signal is handled between these lines
+            lane.calls += 1
+            self._running += 1
+            task.is_counted = True
         self._order.enter(task)
-        if is_barrier and pool is not None:
-            pool.is_queued = True
-            lane.queued_pools.append(pool)
-        elif first and lane.queued_pools:
+        if task.barrier_of is not None:
+            task.barrier_of.is_queued = True
+            lane.queued_pools.append(task.barrier_of)
+        elif lane.queued_pools and task.keys and type(first := task.keys[0]) is tuple:
             self._order.follow(task, (*first[:2], ALL_KEYS))
-        return task
 
     def defer(self, call: Callable[[], object], keys: Callable[[], Sequence[Hashable]], pool: Pool) -> bool:
         """Keep a call for this thread to run in `run_deferred`. Return False if it must be submitted instead."""
@@ -257,14 +276,20 @@ class KeyedExecutor:
         with self._lock:
             if (deferred := self._deferred) is None:
                 return
-            task = self._enter(deferred.call, deferred.keys(), deferred.pool)
-            deferred.task = task
-            self._deferred = None
-            if deferred.started:
-                return
-            self._waiter = 0
-        if not self._try_start(task):
-            self._run(task)
+            task = self._new_task(deferred.call, deferred.keys(), deferred.pool)
+            has_thread = interrupts.complete(self._hand_over, deferred, task)
+        if not has_thread:
+            self._run_once(task)
+
+    def _hand_over(self, deferred: _Deferred, task: _Task) -> bool:
+        """Return whether a thread has the deferred call now. Idempotent while the lock is held."""
+        self._enter(task)
+        deferred.task = task
+        self._deferred = None
+        if deferred.started:
+            return True
+        self._waiter = 0
+        return task.lane.try_submit(partial(self._run_once, task))
 
     def _join_group(self, task: _Task, put: Put) -> bool:
         """Queue a put for a group commit, if it is small and would have to wait. Call it with the lock."""
@@ -273,14 +298,13 @@ class KeyedExecutor:
             return False
         if put.record.nbytes > MAX_GROUPED_BYTES:
             return False
-        if queue is not None:
+        if queue is None:
+            queue = deque()
+            if not task.lane.try_submit(partial(self._commit, task.lane, put.pool, queue)):
+                return False
+            self._groups[put.pool] = queue  # only now, so that Ctrl-C leaves no queue without a worker
+        if not queue or queue[-1][0] is not task:
             queue.append((task, put))
-            return True
-        queue = deque([(task, put)])  # in this order, Ctrl-C leaves no registered queue without a worker
-        if not task.lane.try_submit(partial(self._commit, task.lane, put.pool, queue)):
-            queue.clear()
-            return False
-        self._groups[put.pool] = queue
         return True
 
     def _commit(self, lane: _Lane, pool: Pool, queue: deque[tuple[_Task, Put]]) -> None:
@@ -331,6 +355,10 @@ class KeyedExecutor:
 
     def _try_start(self, task: _Task) -> bool:
         return task.lane.try_submit(partial(self._run, task))
+
+    def _run_once(self, task: _Task) -> None:
+        if task.begun.acquire(False):
+            self._run(task)
 
     def _run(self, task: _Task) -> None:
         ready = [task]

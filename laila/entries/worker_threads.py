@@ -80,8 +80,8 @@ class WorkerThreads:
             if is_late:
                 progress.late += 1
                 call = partial(_run_late, call, progress)
+            progress.submitted += 1  # first, because a signal can be handled right after `put`
             self._calls.put(call)
-            progress.submitted += 1
 
     def close(self, done: bool) -> None:
         """End the threads. If all calls are `done`, wait for that; otherwise drop those that have not begun."""

@@ -15,7 +15,7 @@ from laila.locks import connect
 from laila.locks.waiters import WaiterThread
 from laila.maif import create_maif
 from laila.system.files import staging
-from tests.support.signals import around_blocks, at_line, at_place, lines_of, noted, on_signal, sample
+from tests.support.signals import BLOCKS, at_line, at_place, lines_of, noted, on_signal, places_in, sample
 
 __all__ = ["on_signal"]
 pytestmark = [pytest.mark.real, pytest.mark.linux]
@@ -125,12 +125,11 @@ def test_an_exception_as_a_block_begins_or_ends_leaves_the_locks_free(
     interruptions = 0
     with calls(directory) as (work, check):
         work()
-        places = set()
-        around_blocks(work, places.add)
-        for place in sorted(places):
+        places = places_in(BLOCKS, work)
+        for place in places:
             with noted(place):
                 try:
-                    at_place(place, work)
+                    at_place(BLOCKS, place, work)
                 except KeyboardInterrupt:
                     interruptions += 1
                     check()

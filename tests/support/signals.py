@@ -100,17 +100,14 @@ def noted(line):
         raise
 
 
-def around_blocks(call, on_place):
-    """Pass a function each place at which a `with` statement of this call enters or leaves a generator.
+BLOCKS = (contextlib.__file__, blocks.__file__)
+"""The files in which a `with` statement enters or leaves a generator."""
 
-    Python handles signals there at the start of a function, and after the return of a built-in one.
-    """
 
-    def profile(frame, event, _):
-        if event in ("call", "c_return") and frame.f_code.co_filename in (
-            contextlib.__file__,
-            blocks.__file__,
-        ):
+def _profiled(files, call, on_place):
+    def profile(frame, event, function):
+        is_handled = event == "call" or (event == "c_return" and function.__name__ != "__enter__")
+        if is_handled and frame.f_code.co_filename in files:
             callers = itertools.islice(traceback.walk_stack(frame), 4)
             on_place((event, *(f"{caller.f_code.co_filename}:{line}" for caller, line in callers)))
 
@@ -121,8 +118,15 @@ def around_blocks(call, on_place):
         sys.setprofile(None)
 
 
-def at_place(place, call):
-    """Send a signal when the call first reaches one of the places of `around_blocks`."""
+def places_in(files, call):
+    """Return where Python handles signals: at the start of a function, and after the return of a built-in one."""
+    places = set()
+    _profiled(files, call, places.add)
+    return sorted(places)
+
+
+def at_place(files, place, call):
+    """Send a signal when the call first reaches one of its `places_in` these files."""
     unsent = {place}
 
     def on_place(reached):
@@ -130,7 +134,7 @@ def at_place(place, call):
             unsent.clear()
             signal.raise_signal(signal.SIGUSR1)
 
-    around_blocks(call, on_place)
+    _profiled(files, call, on_place)
 
 
 def sample(lines):

@@ -115,6 +115,16 @@ def raise_if_interrupt(error: BaseException) -> None:
         raise cause from None
 
 
+def complete[*Arguments, T](step: Callable[[*Arguments], T], *arguments: *Arguments) -> T:
+    """Run an idempotent step that must not be left half done. After an interrupt, run it again before raising."""
+    try:
+        return step(*arguments)
+    except BaseException as error:
+        if is_interrupt(error):
+            step(*arguments)
+        raise
+
+
 def pass_on_interrupt(error: BaseException) -> None:
     """Prepare the error that ends a call for the program, if a signal handler has caused it.
 

@@ -38,7 +38,7 @@ class KeyOrder[Call: Ordered]:
         if before is not None and before is not call:
             followers = before.followers
             if not (followers and followers[-1] is call):  # an earlier call counts once, for all its keys
-                followers.append(call)
+                followers += [call]  # after `append`, a signal could be handled before the next line
                 call.behind += 1
 
     def leave(self, call: Call) -> list[Call]:
