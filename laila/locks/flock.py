@@ -69,7 +69,8 @@ class FlockHold(Hold):
 
     __slots__ = ("file", "finished", "guard", "lease")
 
-    file: LockFile
+    file: LockFile | None
+    """None once it is put back. A later acquisition that is interrupted unlocks the file by dropping it."""
     finished: threading.Lock
     """Acquired by whoever finishes the release. Until then, an interrupted one can be repeated."""
     guard: VolumeGuard | None
@@ -79,7 +80,9 @@ class FlockHold(Hold):
     def _check_loss(self) -> str:
         if self.guard is not None and (refusal := self.guard.refusal()):
             return refusal
-        return str(self._lock.state.check_loss(self.file, self.token))
+        if (file := self.file) is None:
+            return "it was released"
+        return str(self._lock.state.check_loss(file, self.token))
 
     def _remaining(self) -> float:
         service = self._lock.service
@@ -100,15 +103,18 @@ class FlockHold(Hold):
             clock.sleep(PROBE_INTERVAL)
 
     def _descriptor(self) -> int | None:
-        if self.file.record_lock is not None:  # it belongs to this process, not to the open file
+        file = self.file
+        if file is None or file.record_lock is not None:  # that belongs to this process, not to the open file
             return None
-        return self.file.fd
+        return file.fd
 
     def _unlock(self) -> None:
         state = self._lock.state
-        state.unlock(self.file)
+        file = self.file
+        state.unlock(file)
         if self.finished.acquire(False):
-            state.put_back(self.file)
+            self.file = None
+            state.put_back(file)
 
     def _unlock_later(self) -> None:
         self._released.acquire(False)

@@ -145,21 +145,24 @@ class WaiterThread:
 
     def _run(self) -> None:
         while (pending := self._next()) is not None:
-            request, shared = pending
-            try:
-                file = self._block(shared)
-            except LockError as error:
-                with self._changed:
-                    self._requests.pop(request, None)
-                request.set_exception(error)
-                continue
+            self._serve(*pending)
+            del pending  # its result is the file, which an interrupted caller unlocks by dropping it
+
+    def _serve(self, request: Future[LockFile], shared: bool) -> None:
+        try:
+            file = self._block(shared)
+        except LockError as error:
             with self._changed:
-                recipient = next((waiter for waiter, mode in self._requests.items() if mode == shared), None)
-                if recipient is not None:
-                    del self._requests[recipient]
-                    recipient.set_result(file)  # within the lock, so that `withdraw` sees it
-            if recipient is None:
-                self._release(file)
+                self._requests.pop(request, None)
+            request.set_exception(error)
+            return
+        with self._changed:
+            recipient = next((waiter for waiter, mode in self._requests.items() if mode == shared), None)
+            if recipient is not None:
+                del self._requests[recipient]
+                recipient.set_result(file)  # within the lock, so that `withdraw` sees it
+        if recipient is None:
+            self._release(file)
 
     def _next(self) -> tuple[Future[LockFile], bool] | None:
         """Wait for a request. Return None, which ends the thread, after IDLE_TIMEOUT seconds or once closed."""

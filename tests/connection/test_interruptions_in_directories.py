@@ -4,6 +4,7 @@ import fcntl
 import gc
 import os
 import signal
+import weakref
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
@@ -16,6 +17,7 @@ from laila.locks.waiters import WaiterThread
 from laila.maif import create_maif
 from laila.system.files import staging
 from tests.support.signals import BLOCKS, at_line, at_place, lines_of, noted, on_signal, places_in, sample
+from tests.support.waiting import wait_until
 
 __all__ = ["on_signal"]
 pytestmark = [pytest.mark.real, pytest.mark.linux]
@@ -31,7 +33,9 @@ def lock(directory):
     def work():
         with service.lock("report", timeout=5) as hold:
             hold.check()
+            holds.append(hold)
 
+    holds = []  # as a program's variable keeps the last one
     with connect(str(directory)) as service:
         yield work, lambda: assert_free(directory / "report.lock")
 
@@ -137,6 +141,22 @@ def test_an_exception_as_a_block_begins_or_ends_leaves_the_locks_free(
                 work()
                 assert staging._guards == []  # one that stayed would catch later saves to its path
     assert interruptions > len(places) / 2
+
+
+def test_nothing_but_the_service_keeps_a_released_lock_file(tmp_path, monkeypatch):
+    """If an interrupt comes just after the file is locked again, it is unlocked by being dropped."""
+    monkeypatch.setattr("laila.locks.waiters.IDLE_TIMEOUT", 600)
+    monkeypatch.setattr("laila.locks.lock_file_state.RETRY_INTERVAL", 600)
+    with connect(str(tmp_path)) as first, connect(str(tmp_path)) as second, ThreadPoolExecutor(1) as other:
+        lock = second.lock("report")
+        with first.lock("report"):
+            waiting = other.submit(lock.acquire, 600)
+            wait_until(lambda: lock.state._waiter_thread._requests, "the waiter's request")
+        hold = waiting.result()
+        file = weakref.ref(hold.file)
+        hold.release()
+        lock.state._idle.clear()
+        wait_until(lambda: file() is None, "the file to be dropped")
 
 
 def test_the_timeout_error_of_a_signal_handler_ends_the_wait_for_a_lock(tmp_path, on_signal, monkeypatch):
