@@ -108,6 +108,8 @@ class _Task(Ordered):
     barrier_of: Pool | None
     """The pool, if the call is on all of its keys."""
     is_counted: bool = False
+    begun_group: deque[tuple[_Task, Put]] | None = None
+    """The queue that this put has started. Two workers may share it, but the put must not be in two."""
     begun: LockType = field(default_factory=allocate_lock)
     """Acquired by the first worker that gets the call, and never released."""
 
@@ -298,13 +300,17 @@ class KeyedExecutor:
             return False
         if put.record.nbytes > MAX_GROUPED_BYTES:
             return False
-        if queue is None:
-            queue = deque()
-            if not task.lane.try_submit(partial(self._commit, task.lane, put.pool, queue)):
-                return False
-            self._groups[put.pool] = queue  # only now, so that Ctrl-C leaves no queue without a worker
-        if not queue or queue[-1][0] is not task:
-            queue.append((task, put))
+        if queue is not None:
+            if not queue or queue[-1][0] is not task:
+                queue.append((task, put))
+            return True
+        # In this order, even a second Ctrl-C leaves no registered queue without a worker.
+        queue = task.begun_group or deque([(task, put)])
+        task.begun_group = queue
+        if not task.lane.try_submit(partial(self._commit, task.lane, put.pool, queue)):
+            queue.clear()
+            return False
+        self._groups[put.pool] = queue
         return True
 
     def _commit(self, lane: _Lane, pool: Pool, queue: deque[tuple[_Task, Put]]) -> None:
