@@ -1,11 +1,13 @@
 """The witness on real directories, with the lab's own client program in this process."""
 
 import shutil
+import socket
 from types import SimpleNamespace
 
 import pytest
 
 import laila
+from laila.errors import PeerLost
 from laila.lab.drivers.client_connection import OperationResult
 from laila.lab.run.steps import CheckFailed
 from laila.promises.clients.base import describe
@@ -13,6 +15,7 @@ from laila.promises.clients.node import ApplicationClient
 from laila.promises.deployment.places import LOCKS, STORE, Place, User
 from laila.promises.deployment.stand_ins import LOCKING
 from laila.promises.deployment.witness import Witness
+from laila.trust.secret import new_secret
 
 
 @pytest.fixture
@@ -111,3 +114,11 @@ def test_a_real_lock_file_that_a_user_cannot_open_is_found(session, tmp_path, mo
     )  # root may open all
     with pytest.raises(CheckFailed, match=r"there, the user of a may not use .*/report\.lock"):
         witness.use_real_directories(" there")
+
+
+def test_a_write_without_an_answer_says_what_is_silent():
+    with socket.create_server(("127.0.0.1", 0)) as silent, ApplicationClient({}) as program:
+        node = f"127.0.0.1:{silent.getsockname()[1]}"
+        place = {"address": f"laila://{node}/cluster", "credential": new_secret()}
+        with pytest.raises(PeerLost, match=f"it has not run .*{node} does not answer"):
+            program.execute({"op": "put_at", "key": "k", "value": "v", "timeout": 1.0, **place})

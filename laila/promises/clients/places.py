@@ -52,7 +52,8 @@ class PlaceOperations(ClientBase):
             (directory / key).chmod(0o644)
         else:
             with self._connect(request, timeout) as connection:
-                connection.memorize(constant(value, nickname=key)).wait(timeout)
+                # It ends by the connection's timeout, whose error says what has not answered.
+                connection.memorize(constant(value, nickname=key)).wait()
         return {}
 
     def get_at(self, request: Request, timeout: float) -> dict[str, Any]:
