@@ -335,16 +335,19 @@ def test_a_sound_edit_passes_the_steps(edit: Edit, tmp_path: Path) -> None:
 @pytest.mark.long
 def test_the_lab_agrees_with_compose_on_random_edits(tmp_path: Path) -> None:
     """The first edits; with --thorough, one of each kind."""
+    edits = amount(2, 17)
     options = [
         "--edits",
-        str(amount(2, 17)),
+        str(edits),
+        "--jobs",
+        "1",  # the other cores have tests of their own, and a lab counts a late answer as a failure
         "--out",
         tmp_path,
         "--laila",
         Path(sys.executable).with_name("laila"),
     ]
     argv = [sys.executable, COMPOSE.with_name("tools") / "compare-compose", *options]
-    done = subprocess.run(argv, capture_output=True, text=True, timeout=1800)
+    done = subprocess.run(argv, capture_output=True, text=True, timeout=900 * edits)
     assert done.returncode == 0, done.stdout + done.stderr
 
 
