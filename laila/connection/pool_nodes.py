@@ -393,6 +393,8 @@ class PoolNodes:
             call_later(0.0, self._survey)
 
     def _survey(self) -> None:
+        if self._network.forked:  # a thread of the parent may have held the lock
+            return
         self._is_due = False
         if not self._closed and (self._owner() is None or self._network.stop_reason):
             self.close()

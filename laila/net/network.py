@@ -105,7 +105,7 @@ class Network[Peer: LinkedNode](Completable):
             MemoryBudget(max(limits.body_budget // 2, _MIN_READ_AHEAD)),
         )
         self._reactor: Reactor | None = None
-        self._reactor_lock = threading.Lock()
+        self._reactor_lock = unlocked_in_child(threading.Lock())
         self._listeners: dict[Listener, ServerSocket] = {}
         self._dialers: list[Dialer] = []
         self._links: dict[Link, Dialer | ServerSocket] = {}

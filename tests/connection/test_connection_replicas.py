@@ -60,6 +60,28 @@ def test_a_forked_child_knows_the_nodes_that_its_parent_knew(nodes: Nodes, clust
         assert connection.remember("count").data == 1
 
 
+@pytest.mark.parametrize("busy", ["nodes", "replicas"])
+def test_a_forked_child_needs_no_lock_that_a_thread_of_its_parent_holds(
+    nodes: Nodes, cluster: list[Running], busy: str
+) -> None:
+    def write() -> None:
+        known._survey_soon()  # as when a question of the parent was under way
+        connection.update("count", abs, default=-1).wait()
+
+    with connect(nodes, cluster[0].address) as connection, ThreadPoolExecutor(1) as thread:
+        await_members(connection, 3)
+        known = connection._nodes()
+        lock = (known if busy == "nodes" else known.view.replicas)._changed
+        child = multiprocessing.get_context("fork").Process(target=write)
+        thread.submit(lock.acquire).result()
+        known._is_due = False
+        child.start()
+        thread.submit(lock.release).result()
+        child.join(60)
+        child.kill()
+        assert connection.remember("count").data == 1
+
+
 def test_a_rule_for_the_pool_is_enough_to_fail_over(nodes: Nodes) -> None:
     cluster = configure(nodes)
     members = [Identity.load_or_create(node.state).node_id for node in cluster]
