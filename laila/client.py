@@ -52,7 +52,7 @@ from laila.system.call_log import CallLog
 from laila.system.closable import Closable
 from laila.system.display.prompt import Facts
 from laila.system.runtime import deadlines, reentry
-from laila.system.runtime.exits import at_exit_once, silence_daemon_threads
+from laila.system.runtime.exits import after_exit_handlers, at_exit_once, silence_daemon_threads
 from laila.system.runtime.forks import PerProcess, connected, finish_imports, notice_fork, unlocked_in_child
 from laila.trust.identity import client_identity
 from laila.trust.keyring import Keyring, Secret, cluster_keyring
@@ -228,7 +228,7 @@ class Connection(MemoryApi, TableSource, Closable):
         self._closed = False
         self._token = os.urandom(8).hex()
         _connections[self._token] = self
-        at_exit_once(_finish_at_exit)  # now, so that the program's later exit handlers run first
+        _prepare_exit()  # now, so that the program's later exit handlers run first
 
     def _open_embedded(self, address: str) -> None:
         from laila.connection.embedded.pool import open_embedded
@@ -375,7 +375,7 @@ class Connection(MemoryApi, TableSource, Closable):
         dispatcher = Dispatcher(route, self.timeout, self._call_log)
         connected.add(dispatcher)
         rest_before_fork(_rest_all)
-        at_exit_once(_finish_at_exit)
+        _prepare_exit()
         return dispatcher
 
     def _nodes(self) -> PoolNodes:
@@ -493,13 +493,26 @@ def _rest_all() -> None:
         connection._dispatcher.rest()
 
 
-def _finish_at_exit() -> None:
+def _prepare_exit() -> None:
+    at_exit_once(_drain_at_exit)
+    after_exit_handlers(_leave_at_exit)
+
+
+def _drain_at_exit() -> None:
+    """Finish the calls before the handlers that were registered earlier, which may stop a server or the log."""
     silence_daemon_threads(LailaError)  # their calls are about to lose their links
+    for connection in list(_connections.values()):
+        if not connection._closed and (dispatcher := connection._dispatcher.opened) is not None:
+            dispatcher.drain()
+    log_unread_failures()
+
+
+def _leave_at_exit() -> None:
+    """Release the locks last, because any exit handler may still rely on them."""
     for connection in list(_connections.values()):
         if not connection._closed and connection._locks is not None:
             connection._locks.release_at_exit()
         if not connection._closed and (dispatcher := connection._dispatcher.opened) is not None:
-            dispatcher.drain()
             dispatcher.route.say_goodbye()
     log_unread_failures()
 

@@ -20,6 +20,7 @@ forever. So those steps can be repeated, and are after an interrupt.
 
 from __future__ import annotations
 
+import atexit
 import os
 import sys
 import threading
@@ -36,7 +37,6 @@ from laila.entries.worker_threads import WorkerThreads
 from laila.errors import Busy, Closed, PeerLost
 from laila.pools.backend import Backend, Served
 from laila.system.runtime import interrupts
-from laila.system.runtime.exits import at_exit
 from laila.system.runtime.key_order import ALL_KEYS, KeyOrder, Ordered
 from laila.system.runtime.mutex import Flag
 from laila.system.runtime.watchdog import Watchdog
@@ -151,7 +151,7 @@ class KeyedExecutor:
         self._pid = os.getpid()
         release = partial(_release_deferred, weakref.ref(self))
         self._watchdog = Watchdog(_MAX_DEFERRAL, release)
-        at_exit(partial(_release_at_exit, weakref.ref(self)))
+        atexit.register(partial(_release_at_exit, weakref.ref(self)))
 
     def submit(
         self,

@@ -6,7 +6,7 @@ import weakref
 
 from laila.locks.base import Hold, LockService
 from laila.locks.callers import has_ended
-from laila.system.runtime.exits import at_exit_once
+from laila.system.runtime.exits import after_exit_handlers
 from laila.system.runtime.interrupts import clean_up_briefly
 
 _services: weakref.WeakSet[LockService] = weakref.WeakSet()
@@ -25,13 +25,21 @@ def release_ended(holds: dict[tuple[str, object], Hold]) -> None:
 
 
 def release_at_exit(service: LockService) -> None:
-    """Release a service's locks after the exit handlers that the program registers from now on."""
+    """Release a service's locks after the program's exit handlers, which may still rely on them."""
     if service.capabilities.leased:  # the others end with the process
         _services.add(service)
-        at_exit_once(_release_all)
+        after_exit_handlers(_release_all)
+
+
+def has_locks_to_release() -> bool:
+    """Whether the exit will release a lock, and so may still need a link after the exit handlers."""
+    return any(has_ended(owner) for holds in _open_holds() for _, owner in holds.copy())
 
 
 def _release_all() -> None:
-    for service in list(_services):
-        if not service.closed:
-            release_ended(service._holds)  # noqa: SLF001
+    for holds in _open_holds():
+        release_ended(holds)
+
+
+def _open_holds() -> list[dict[tuple[str, object], Hold]]:
+    return [service._holds for service in list(_services) if not service.closed]  # noqa: SLF001

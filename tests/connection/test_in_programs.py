@@ -245,18 +245,40 @@ def program_with_lock(store, opener, name, rest):
 import asyncio, atexit, signal, sys, laila, laila.locks
 from laila.system.runtime import interrupts
 interrupts.PATIENCE = 60.0  # a busy machine may need more than a second for an answer
-report = {opener}({address!r}).lock({name!r}, timeout=None)
+service = {opener}({address!r})
+report = service.lock({name!r}, timeout=None)
 {rest}
 """
 
 
 @pytest.mark.parametrize("opener", OPENERS)
-def test_the_exit_releases_a_lock_after_the_programs_own_exit_handler(store, opener, tmp_path):
-    rest = "atexit.register(lambda: print(hold.lost))\nhold = report.acquire()"
-    with start_program(store, program_with_lock(store, opener, tmp_path.name, rest), tmp_path) as program:
-        assert (program.communicate(timeout=120), program.returncode) == (("False\n", ""), 0)
+def test_the_exit_releases_a_lock_after_the_programs_own_exit_handlers(store, opener, tmp_path):
+    handler = (
+        "import atexit\natexit.register(lambda: print(hold.lost, report.holder().token == hold.token))\n"
+    )
+    text = handler + program_with_lock(store, opener, tmp_path.name, handler + "hold = report.acquire()")
+    with start_program(store, text, tmp_path) as program:
+        assert (program.communicate(timeout=120), program.returncode) == (("False True\n" * 2, ""), 0)
     with store.connect() as connection:
         assert connection.lock(tmp_path.name).holder() is None
+
+
+@pytest.mark.parametrize("opener", OPENERS)
+def test_a_child_of_multiprocessing_releases_its_own_locks_only(store, opener, tmp_path):
+    rest = f"""
+import multiprocessing, os, warnings
+from laila.system.runtime.exits import at_exit_once
+warnings.simplefilter("ignore", DeprecationWarning)  # of a fork in a process with threads
+os.register_at_fork(after_in_child=lambda: at_exit_once(int))  # as when a call of the parent was under way
+own = service.lock({"parent-" + tmp_path.name!r})
+with own as hold:
+    child = multiprocessing.get_context("fork").Process(target=lambda: print(report.acquire().lost))
+    child.start()
+    child.join()
+    print(report.holder(), own.holder().token == hold.token)
+"""
+    with start_program(store, program_with_lock(store, opener, tmp_path.name, rest), tmp_path) as program:
+        assert (program.communicate(timeout=120), program.returncode) == (("False\nNone True\n", ""), 0)
 
 
 WAITERS = {

@@ -4,31 +4,63 @@ from __future__ import annotations
 
 import atexit
 import os
-import sys
 import threading
 from collections.abc import Callable
+from contextlib import ExitStack
 
-_exit_calls: set[tuple[int, Callable[[], object]]] = set()
-"""The calls that `at_exit_once` has registered, each with the id of its process."""
+_registered: set[tuple[int, object]] = set()
+"""What is registered only once, each with the id of its process."""
+_last_calls: list[Callable[[], object]] = []
 
 
-def at_exit(call: Callable[[], object]) -> None:
-    """Run `call` once this process's threads have finished, even in a child of multiprocessing. It may run twice."""
-    atexit.register(call)
-    process = sys.modules.get("multiprocessing.process")
-    if process is not None and process.parent_process() is not None:
-        # Such a process ends by os._exit, which runs no function of atexit.
-        from multiprocessing.util import Finalize
+class _LastHandler:
+    """Makes the last calls when `atexit` drops it, which is after all handlers, and while threads still run.
 
-        # It also runs its finalizers before it waits for threads. `_shutdown` waits for them, and may be called twice.
-        Finalize(None, lambda: (threading._shutdown(), call()), exitpriority=-1)  # type: ignore[attr-defined]
+    The order of registration cannot achieve that, because a handler that the program has registered earlier runs later.
+    """
+
+    _is_due = False
+
+    def __call__(self) -> None:
+        self._is_due = True
+
+    def __del__(self) -> None:
+        if not self._is_due:  # a child of multiprocessing drops all handlers, even those of its fork hooks
+            _registered.clear()
+            return
+        with ExitStack() as calls:  # makes every call, even after one of them raised
+            for call in reversed(_last_calls):
+                calls.callback(call)
 
 
 def at_exit_once(call: Callable[[], object]) -> None:
-    """Pass `call` to `at_exit`, unless this process has done so. A forked child must do it again."""
-    if (os.getpid(), call) not in _exit_calls:
-        _exit_calls.add((os.getpid(), call))
-        at_exit(call)
+    """Register an exit handler, unless this process has done so. A forked child must do it again.
+
+    That also restores the child's calls of `after_exit_handlers`.
+    """
+    if _is_first_time(call):
+        atexit.register(call)
+        _register_last_handler()
+
+
+def after_exit_handlers(call: Callable[[], object]) -> None:
+    """Run `call` after all exit handlers, and after the calls that were passed here before it. It may run twice."""
+    if call not in _last_calls:
+        _last_calls.append(call)
+    _register_last_handler()
+
+
+def _register_last_handler() -> None:
+    if _is_first_time(_LastHandler):
+        atexit.register(_LastHandler())
+
+
+def _is_first_time(what: object) -> bool:
+    key = os.getpid(), what
+    if key in _registered:
+        return False
+    _registered.add(key)
+    return True
 
 
 def is_left_at_exit() -> bool:
