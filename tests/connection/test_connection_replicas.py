@@ -65,7 +65,7 @@ def test_a_forked_child_needs_no_lock_that_a_thread_of_its_parent_holds(
     nodes: Nodes, cluster: list[Running], busy: str
 ) -> None:
     def write() -> None:
-        known._survey_soon()  # as when a question of the parent was under way
+        known._survey()  # as the timers do if a question of the parent was under way
         connection.update("count", abs, default=-1).wait()
 
     with connect(nodes, cluster[0].address) as connection, ThreadPoolExecutor(1) as thread:
@@ -74,7 +74,6 @@ def test_a_forked_child_needs_no_lock_that_a_thread_of_its_parent_holds(
         lock = (known if busy == "nodes" else known.view.replicas)._changed
         child = multiprocessing.get_context("fork").Process(target=write)
         thread.submit(lock.acquire).result()
-        known._is_due = False
         child.start()
         thread.submit(lock.release).result()
         child.join(60)
