@@ -201,40 +201,52 @@ class PeerProbe:
         Return None if it does not answer, since later silence would prove nothing.
         """
         try:
-            address = driver.address(node)
+            return cls.require(driver, node, timeout)
         except LabError:
-            return None  # it has ended, or is on no network
+            return None
+
+    @classmethod
+    def require(cls, driver: Driver, node: str, timeout: float = 2.0) -> PeerProbe:
+        """Like `of`, but raise a LabError that says what has happened at each place from which it was probed."""
+        address = driver.address(node)
         spec = driver.topology.node(node)
         port = address.ports.get(spec.probe, address.port)
         declared = spec.ports.get(spec.probe, spec.port or port)
         if not port:
-            return None
+            raise LabError(f"{node} has no port")
         probes = [cls(driver, address.host, port, name) for name in driver.topology.names if name != node]
         with suppress(LailaError):  # this machine does not reach the port, or the node has none
             probes.insert(0, cls(driver, *split_address(driver.reach(node, declared)), _HERE))
+        problems = []
         for probe in probes:
-            answer = probe._connect(timeout)
-            if answer is not None and not answer[1]:
-                return replace(probe, before=answer[0])
-        return None
+            try:
+                seconds, why = probe._connect(timeout)
+            except LailaError as error:
+                problems.append(f"{probe.source} cannot probe it: {error}")
+                continue
+            if not why:
+                return replace(probe, before=seconds)
+            problems.append(f"from {probe.source or 'this machine'} it {why}")
+        raise LabError("; ".join(problems) or "there is no place from which to probe it")
 
     def silence(self) -> str:
         """Describe how the port fails to answer; empty if it answers."""
-        answer = self._connect(_SILENCE_TIMEOUT)
-        if answer is None:
-            return "no node is left to probe it"
-        return answer[1] and f"now it {answer[1]}"
+        try:
+            why = self._connect(_SILENCE_TIMEOUT)[1]
+        except LailaError as error:
+            return f"no node is left to probe it ({error})"
+        return why and f"now it {why}"
 
     def __str__(self) -> str:
         origin = f", probed from {self.source}" if self.source else ""
         return f"{format_address(self.host, self.port)}{origin}"
 
-    def _connect(self, timeout: float) -> tuple[float, str] | None:
-        """Call `connect_probe` here or on another node. None when that is not possible."""
+    def _connect(self, timeout: float) -> tuple[float, str]:
+        """Call `connect_probe` here or on another node. Raises a LailaError if that is not possible."""
         if self.source == _HERE:
             return connect_probe(self.host, self.port, timeout, own_sources(self.host))
-        if self.driver.state(self.source) is not NodeState.RUNNING:
-            return None
+        if (state := self.driver.state(self.source)) is not NodeState.RUNNING:
+            raise LabError(f"{self.source} is {state.value}")
         # From these ports, a network fault does not count it as the system's.
         sources = [("", port) for port in SOURCE_PORTS]
         call = (
@@ -244,13 +256,10 @@ class PeerProbe:
         program = "\n".join(
             [imports, inspect.getsource(connect_from), inspect.getsource(connect_probe), call]
         )
-        try:
-            args = ["python3", "-c", program, self.host, str(self.port), str(timeout)]
-            output = self.driver.exec(self.source, args, timeout=timeout + EXEC_TIMEOUT)
-        except LailaError:
-            return None  # it has no Python
+        args = ["python3", "-c", program, self.host, str(self.port), str(timeout)]
+        output = self.driver.exec(self.source, args, timeout=timeout + EXEC_TIMEOUT)
         if output.code:
-            return None
+            raise LabError(f"python3 has ended with the exit code {output.code} on {self.source}")
         seconds, why = json.loads(output.stdout)
         return seconds, why
 

@@ -125,8 +125,17 @@ class NodeProcesses:
         text = f"{name} runs" + (f" as {process}" if process else "")
         if name not in self.ports and not self._driver.topology.node(name).probe:
             return text
-        what = f"the port of {name} to answer"
-        port = self._fault.wait_for(lambda: PeerProbe.of(self._driver, name), LabError, what)
+        problem = ""
+
+        def probe() -> PeerProbe | None:
+            nonlocal problem
+            try:
+                return PeerProbe.require(self._driver, name)
+            except LabError as error:
+                problem = str(error)
+                return None
+
+        port = self._fault.wait_for(probe, LabError, lambda: f"the port of {name} to answer ({problem})")
         return f"{text}, {port} answers in {port.before * 1000:.0f} ms"
 
     def prove_replaced(self, name: str) -> str:

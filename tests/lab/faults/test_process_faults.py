@@ -12,7 +12,7 @@ from typing import ClassVar
 
 import pytest
 
-from laila.errors import BadConfig
+from laila.errors import BadConfig, LabError
 from laila.lab import faults
 from laila.lab.drivers.base import Driver, NodeState
 from laila.lab.drivers.capabilities import Pausing
@@ -88,6 +88,19 @@ class LifeFaults(FaultConformance):
 
 class TestLifeOfProcesses(LifeFaults):
     driver_name = "process"
+
+    def test_a_port_that_cannot_be_probed_is_explained(self, driver: Driver, monkeypatch) -> None:
+        def refuse(*_, **__):
+            raise LabError("the API server does not answer")
+
+        fault = self.fault(driver, "pause@node1")
+        entry = fault_journal.inject(fault)
+        fault_journal.heal(fault, entry)
+        monkeypatch.setattr(fault.context, "proof_timeout", 0.1)
+        monkeypatch.setattr(type(driver), "reach", refuse)
+        monkeypatch.setattr(type(driver), "exec", refuse)
+        with pytest.raises(LabError, match=r"to answer \(node2 cannot probe it: the API server does not"):
+            fault.prove_healed()
 
     def test_the_seed_chooses_the_node(self, driver: Driver) -> None:
         found = [self.fault(driver, "kill", seed).nodes for seed in range(20)]
